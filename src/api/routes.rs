@@ -18,8 +18,8 @@ use super::http::errors::ApiError;
 use super::http::json::Json;
 use super::http::{input, openapi};
 use super::jobs::{
-    backup, bulk, events, files, logs, patches, pieces, queues, read, schedules, services, submit, tunnels, updates,
-    work,
+    backup, bulk, events, file_lists, files, logs, patches, pieces, queues, read, schedules, services, submit, tunnels,
+    updates, work,
 };
 use super::status::{merges, results, summary, timeline, top};
 use crate::cluster::disks;
@@ -116,6 +116,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(read::wait))
         .routes(routes!(logs::read))
         .routes(routes!(logs::many::read_many))
+        .routes(routes!(file_lists::read_many))
         .routes(routes!(files::store))
         .routes(routes!(backup::export))
         .routes(routes!(backup::import))

@@ -15,7 +15,7 @@ use crate::{ErrorView, JobView, Word};
 /// The request header that asks for the job in the last line of its output.
 pub const WITH_JOB_HEADER: &str = "Flockwork-With-Job";
 
-/// The most jobs whose results or outputs one request reads.
+/// The most jobs whose results, outputs or lists of files one request reads.
 pub const MAX_JOBS_PER_READ: usize = 200;
 
 /// The short outputs of ended jobs.
@@ -71,6 +71,9 @@ pub enum LogLine {
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schema(value_type = Option<JobView>)]
         job: Option<serde_json::Value>,
+        /// True if `job` ran without its directory, no live node has it, and the request has the header `Flockwork-Check-Cwd`.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        cwd_on_no_node: bool,
     },
     /// The last line after an error. Some output was not read: try again, or ask another node.
     Error {
@@ -125,6 +128,22 @@ pub struct FilesView {
     /// For a job with `sync`: what it got at these paths. Only the submitter and administrators see it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub originals: Option<OriginalsView>,
+}
+
+/// The short lists of files of ended jobs.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct FileListsView {
+    /// One entry for each job, in the order of the request, or null.
+    pub lists: Vec<Option<FileListView>>,
+}
+
+/// The files of a job, with the contents of the small ones.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct FileListView {
+    /// The same as `GET /v1/jobs/{id}/files` gives with the header `Flockwork-Packs`.
+    pub list: FilesView,
+    /// Some of these files or packs in base64, up to 16 KiB in all. The `id` of each is the first half of its BLAKE3 hash.
+    pub contents: Vec<String>,
 }
 
 /// The inputs that a job has changed or deleted, as they were before. A path that the job has created has no entry.

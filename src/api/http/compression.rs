@@ -1,7 +1,7 @@
 //! Chooses which answers the node compresses with gzip, for clients that accept it. The command gets zstd.
 //!
-//! Event streams and followed logs are never compressed, because a client must see each piece at once. Their length is
-//! unknown when the answer begins.
+//! A client must see each piece of a stream at once. So streams get no gzip, and lines of JSON get a zstd frame that is
+//! flushed whenever no further line is ready.
 
 use std::io;
 
@@ -11,13 +11,16 @@ use axum::http::{HeaderMap, HeaderValue, Response, header};
 use axum::middleware::Next;
 use bytes::Bytes;
 use flockwork_io::compression::locality::{MACHINE_HEADER, machine_tag};
-use flockwork_io::compression::{MIN_PACKED_BYTES, Unpacker, ZSTD, frame};
+use flockwork_io::compression::{MIN_PACKED_BYTES, Packer, Unpacker, ZSTD, frame};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use tower_http::compression::Predicate;
 
 /// Compressing so many bytes occupies a thread of the node for a few milliseconds.
 const FRAME_BYTES: usize = 1 << 20;
+
+/// The most lines between two flushes. So many lines of a log have about [`FRAME_BYTES`].
+const MAX_UNFLUSHED_LINES: usize = 16;
 
 type Parts = BoxStream<'static, io::Result<Bytes>>;
 
@@ -45,13 +48,29 @@ pub(crate) async fn pack_json(request: Request, next: Next) -> Response<Body> {
     let accepts_zstd = request.headers().get(header::ACCEPT_ENCODING).is_some_and(is_zstd);
     let mut response = next.run(request).await;
     let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|value| value == "application/json");
-    if !(accepts_zstd && is_json && response.status().is_success() && CompleteAnswer.should_compress(&response)) {
+    let is_lines = response.headers().get(header::CONTENT_TYPE).is_some_and(|value| value == "application/x-ndjson");
+    let is_long_json = is_json && CompleteAnswer.should_compress(&response);
+    if !(accepts_zstd && response.status().is_success() && (is_lines || is_long_json)) {
         return response;
     }
     response.headers_mut().remove(header::CONTENT_LENGTH);
     response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static(ZSTD));
     response.headers_mut().append(header::VARY, header::ACCEPT_ENCODING.into());
-    response.map(|body| Body::from_stream(packed(body.into_data_stream().map_err(io::Error::other).boxed())))
+    response.map(|body| {
+        let parts = body.into_data_stream().map_err(io::Error::other).boxed();
+        Body::from_stream(if is_lines { packed_lines(parts) } else { packed(parts) })
+    })
+}
+
+fn packed_lines(lines: Parts) -> Parts {
+    let mut packer = match Packer::new() {
+        Ok(packer) => packer,
+        Err(error) => return stream::iter([Err(error)]).boxed(),
+    };
+    // The end of the frame travels with the last line. A client stops reading there, and can then reuse its connection.
+    let with_end = lines.map_ok(Some).chain(stream::iter([Ok(None)]));
+    let pack = move |ready: Vec<io::Result<Option<Bytes>>>| packer.pack(ready.into_iter().collect::<io::Result<_>>()?);
+    with_end.ready_chunks(MAX_UNFLUSHED_LINES).map(pack).boxed()
 }
 
 /// Whether a client gets so many bytes of a file compressed. Browsers and libraries name zstd among other encodings

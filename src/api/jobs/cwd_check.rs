@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use flockwork_model::array::{differs_between_tasks, fill_text};
 use flockwork_model::call::LacksDirectory;
 use flockwork_model::roster::Role;
@@ -19,6 +19,12 @@ use crate::http::errors::ApiError;
 /// How long the check may delay a submit. After that time, the job is accepted. It is long enough for a silent member to be
 /// found down, and ends before the client gives up.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(ANSWER_TIMEOUT.as_secs() * 3 / 4);
+
+/// False if the client has not asked for the check.
+pub(super) async fn is_on_no_node(app: &App, headers: &HeaderMap, spec: &Spec) -> bool {
+    let Err(refusal) = check(app, headers, spec).await else { return false };
+    refusal.status == StatusCode::CONFLICT && refusal.view.field.as_deref() == Some(CHECK_CWD_HEADER)
+}
 
 pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result<(), ApiError> {
     let Some(value) = headers.get(CHECK_CWD_HEADER) else { return Ok(()) };

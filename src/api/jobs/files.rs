@@ -33,7 +33,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 use flockwork_model::stored::{DirectoryBody, FEW_COPIES_HEADER, PACKS_HEADER, PackPlace, TimeOrder};
-use flockwork_views::{ErrorBody, FileView, FilesView};
+use flockwork_views::{ErrorBody, FileView, FilesView, OriginalsView};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
 const MIN_UPLOAD_BYTES: u64 = 256 << 10;
@@ -163,33 +163,45 @@ pub(crate) async fn list(
     query.finish()?;
     let record = app.job(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
-    let find = || async {
-        let selected = selection.explained_files_of(&app, &record).await?;
-        let originals = super::originals::of(&app, record.spec(), &selected.contents.tree).await?;
+    let (selected, originals) = find(&app, &record, selection).await?;
+    let is_large = selected.contents.needs_shards();
+    // On a full disk the list still serves to read the files by their paths.
+    let shows_places =
+        is_large || headers.contains_key(PACKS_HEADER) || app.files().unpack(&selected.contents).await.is_err();
+    input::parse(&app, is_large, move || Ok(Json(view_of(selected, originals, shows_places)).into_response())).await
+}
+
+pub(super) async fn find(
+    app: &App,
+    job: &Job,
+    selection: Selection,
+) -> Result<(Selected, Option<OriginalsView>), ApiError> {
+    let read = || async {
+        let selected = selection.explained_files_of(app, job).await?;
+        let originals = super::originals::of(app, job.spec(), &selected.contents.tree).await?;
         Ok((selected, originals))
     };
-    let (Selected { contents, replaced, notes, unstored }, originals) = read_files(&app, &record, find).await?;
-    let is_large = contents.needs_shards();
-    // On a full disk the list still serves to read the files by their paths.
-    let shows_places = is_large || headers.contains_key(PACKS_HEADER) || app.files().unpack(&contents).await.is_err();
-    let respond = move || {
-        let view = |(path, file): (&String, &FileRef)| FileView {
-            path: path.clone(),
-            file: *file,
-            place: contents.places.get(&file.id).copied().filter(|_| shows_places),
-            unstored: unstored.contains(path),
-        };
-        let view = FilesView {
-            files: contents.named_files().map(view).collect(),
-            times: contents.time_order().iter().flat_map(TimeOrder::ranks).collect(),
-            attributes: Some(contents.tree.attributes.clone()).filter(|attributes| !attributes.is_empty()),
-            replaced: replaced.iter().cloned().collect(),
-            notes,
-            originals,
-        };
-        Ok(Json(view).into_response())
+    read_files(app, job, read).await
+}
+
+pub(super) fn view_of(selected: Selected, originals: Option<OriginalsView>, shows_places: bool) -> FilesView {
+    let Selected { contents, replaced, notes, unstored } = selected;
+    let view = |(path, file): (&String, &FileRef)| FileView {
+        path: path.clone(),
+        file: *file,
+        place: contents.places.get(&file.id).copied().filter(|_| shows_places),
+        unstored: unstored.contains(path),
     };
-    input::parse(&app, is_large, respond).await
+    let files = contents.named_files().map(view).collect();
+    let times = contents.time_order().iter().flat_map(TimeOrder::ranks).collect();
+    FilesView {
+        files,
+        times,
+        attributes: Some(contents.tree.attributes.clone()).filter(|attributes| !attributes.is_empty()),
+        replaced: replaced.iter().cloned().collect(),
+        notes,
+        originals,
+    }
 }
 
 /// Read a file of a job

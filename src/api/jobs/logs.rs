@@ -39,6 +39,7 @@ use flockwork_model::blob::{Blob, BlobRef};
 use flockwork_model::file::{FileContent, output_file};
 use flockwork_model::id::{Dot, Fence, JobIdPrefix, NodeId};
 use flockwork_model::job::JobState;
+use flockwork_model::notes::NoteKind;
 use flockwork_model::output_order::{Lengths, OutputOrder, Run};
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 use flockwork_model::time::Timestamp;
@@ -126,6 +127,13 @@ struct Missing {
     as_of: Option<Timestamp>,
 }
 
+/// A job that has succeeded, for the last line.
+#[derive(Debug)]
+struct Success {
+    job: Value,
+    is_cwd_on_no_node: bool,
+}
+
 /// A part of the answer.
 #[derive(Debug)]
 enum LogPart {
@@ -134,7 +142,7 @@ enum LogPart {
     /// Some output is missing at this place.
     Missing(Missing),
     /// The end: all output was read.
-    End(JobState, Option<Value>),
+    End(JobState, Option<Success>),
     /// The end after an error: some output was not read.
     Broken(ApiError),
 }
@@ -162,6 +170,7 @@ enum LogPart {
         ("attempt" = Option<String>, Query, description = "A number: only this attempt. `all`: all attempts from the first. The default is the attempt that succeeded, else the running one, else the last one; with `follow`, also all later ones"),
         ("last_bytes" = Option<u64>, Query, description = "Begin each output this many bytes before its end. For a running attempt, the end of a few seconds ago counts"),
         ("Flockwork-With-Job" = Option<String>, Header, description = "With any value, the last line of JSON has the `job` if it has succeeded"),
+        ("Flockwork-Check-Cwd" = Option<bool>, Header, description = "With `true`, that line may also have `cwd_on_no_node`"),
     ),
     responses(
         (status = 200, description = "The output", content((String = "text/plain"), (LogLine = "application/x-ndjson"))),
@@ -184,7 +193,7 @@ pub(crate) async fn read(
     reading.last_bytes = last_bytes.unwrap_or(u64::MAX);
     if accepts_lines(&headers) {
         reading.whole_characters = true;
-        reading.job_for = headers.contains_key(WITH_JOB_HEADER).then(Requester::current);
+        reading.job_for = wants_job(headers);
         let lines = parts(reading).map(|part| encoded(&line_of(part)).map_err(io::Error::other));
         return Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response());
     }
@@ -247,6 +256,10 @@ pub(crate) async fn read(
     Ok(response)
 }
 
+fn wants_job(headers: HeaderMap) -> Option<(Requester, HeaderMap)> {
+    headers.contains_key(WITH_JOB_HEADER).then(|| (Requester::current(), headers))
+}
+
 fn accepts_lines(headers: &HeaderMap) -> bool {
     headers.get_all(header::ACCEPT).iter().any(|value| {
         value.to_str().is_ok_and(|text| {
@@ -279,7 +292,12 @@ fn line_of(part: LogPart) -> LogLine {
                 unreachable,
             })
         }
-        LogPart::End(state, job) => LogLine::End { end: true, state: state.into(), job },
+        LogPart::End(state, success) => LogLine::End {
+            end: true,
+            state: state.into(),
+            cwd_on_no_node: success.as_ref().is_some_and(|success| success.is_cwd_on_no_node),
+            job: success.map(|success| success.job),
+        },
         LogPart::Broken(error) => LogLine::Error { error: error.view },
     }
 }
@@ -306,8 +324,8 @@ struct LogReadState {
     went_back_from: Option<(Fence, Dot)>,
     over: bool,
     whole_characters: bool,
-    /// The client, if it wants the job in the last line.
-    job_for: Option<Requester>,
+    /// The client and its headers, if it wants the job in the last line.
+    job_for: Option<(Requester, HeaderMap)>,
     slot: Arc<RequestSlot>,
 }
 
@@ -364,12 +382,21 @@ impl LogReadState {
     }
 
     /// A success is the last stage of a job, so the client cannot have seen more.
-    async fn succeeded_job(&self) -> Option<Value> {
-        let requester = self.job_for.clone()?;
+    async fn succeeded_job(&self) -> Option<Success> {
+        let (requester, headers) = self.job_for.clone()?;
         if self.answer.record.state() != JobState::Succeeded {
             return None;
         }
-        serde_json::to_value(requester.handles(Box::pin(view_with_result(&self.app, &self.answer))).await).ok()
+        let describing = async {
+            let job = view_with_result(&self.app, &self.answer).await;
+            let ran_elsewhere = job
+                .representative_attempt()
+                .is_some_and(|attempt| attempt.all_notes().iter().any(|note| note.kind == NoteKind::MissingDirectory));
+            let is_cwd_on_no_node =
+                ran_elsewhere && super::cwd_check::is_on_no_node(&self.app, &headers, self.answer.record.spec()).await;
+            Some(Success { job: serde_json::to_value(job).ok()?, is_cwd_on_no_node })
+        };
+        requester.handles(Box::pin(describing)).await
     }
 
     /// Returns the next parts: the output of an attempt, or the end. Returns `None` after the end.

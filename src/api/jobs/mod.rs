@@ -5,6 +5,7 @@ pub(super) mod bulk;
 mod cwd_check;
 mod event_summary;
 pub(super) mod events;
+pub(super) mod file_lists;
 pub(super) mod file_selection;
 pub(super) mod files;
 pub(super) mod flows;

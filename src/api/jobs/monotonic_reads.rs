@@ -29,7 +29,7 @@ pub(crate) const DESCRIPTION: &str = "What the client has seen of the jobs of th
     succeeded=ID`. A node that knows less answers 503, until no other member can know more";
 
 /// The operations that read jobs for a client.
-pub(crate) const OPERATIONS: [&str; 14] = [
+pub(crate) const OPERATIONS: [&str; 15] = [
     "list_jobs",
     "get_job",
     "wait_for_job",
@@ -39,6 +39,7 @@ pub(crate) const OPERATIONS: [&str; 14] = [
     "get_job_logs",
     "get_logs",
     "get_results",
+    "get_file_lists",
     "list_job_files",
     "read_job_file",
     "read_job_result",

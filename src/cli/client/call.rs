@@ -93,6 +93,13 @@ impl<'a> Download<'a> {
         Box::pin(self.client.open(&self.request)).await
     }
 
+    /// Lets a node on another machine compress the answer, which may have any length.
+    pub(crate) async fn open_compressed(&self) -> Result<FileStream<'a>, Failure> {
+        let request = self.request.clone().moving_file();
+        let stream = Box::pin(self.client.open(&request)).await?;
+        FileStream::of_any_length(stream).map_err(|error| Failure::internal(error.to_string()))
+    }
+
     /// Asks for the end of a file of `size` bytes, from the byte `offset` on.
     pub(crate) async fn open_at(&self, offset: u64, size: u64) -> Result<FileStream<'a>, Failure> {
         let mut request = self.request.clone().moving_file();

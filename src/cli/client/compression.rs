@@ -1,4 +1,4 @@
-//! Compresses the files and lists that travel between the command and a node on another machine.
+//! Compresses the files, outputs and lists that travel between the command and a node on another machine.
 //!
 //! The client compresses an upload only after a response, which says where the node runs and has `Accept-Encoding: zstd`.
 
@@ -118,11 +118,12 @@ pub(super) fn unpack(packed: Vec<u8>, max_bytes: usize) -> io::Result<Vec<u8>> {
     unpacker.finish(0).map(|()| raw)
 }
 
-/// The raw bytes of a file that a node sends.
+/// The raw bytes of a file or an output that a node sends.
 #[derive(Debug)]
 pub(crate) struct FileStream<'a> {
     stream: Stream<'a>,
     unpacker: Option<Unpacker>,
+    /// A compressed response must unpack to at least so many bytes.
     length: u64,
 }
 
@@ -139,6 +140,10 @@ impl<'a> FileStream<'a> {
     pub(super) fn new(stream: Stream<'a>, length: u64) -> io::Result<Self> {
         let is_packed = is_packed(&stream.response);
         Ok(Self { stream, unpacker: is_packed.then(|| Unpacker::new(length)).transpose()?, length })
+    }
+
+    pub(super) fn of_any_length(stream: Stream<'a>) -> io::Result<Self> {
+        Ok(Self { length: 0, ..Self::new(stream, u64::MAX)? })
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ReadError> {

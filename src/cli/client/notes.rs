@@ -148,6 +148,11 @@ pub(crate) async fn show_withheld(session: &Session) {
     }
 }
 
+/// Drops the withheld note of a job whose directory no node has, so that [`show_withheld`] need not ask.
+pub(crate) fn drop_withheld(job: &JobView) {
+    SHOWN.lock().withheld.retain(|_, counted| counted.job != job.shown_id());
+}
+
 /// Says how many notes the command has left out.
 pub(crate) fn show_rest() {
     let shown = SHOWN.lock();

@@ -33,7 +33,7 @@ pub(super) struct Request {
     pub(super) body: Option<(&'static str, Bytes)>,
     /// The file whose content is the body, and the bar that shows how much was sent.
     pub(super) file: Option<(PathBuf, ProgressBar)>,
-    /// Whether the body, or else the response, is the content of a stored file. It may then travel compressed.
+    /// Whether the body, or else the response, is a stored file or an output. It may then travel compressed.
     pub(super) moves_file: bool,
     /// Whether the request is a step of an upload. Any command then waits for the network.
     pub(super) is_upload: bool,

@@ -3,6 +3,7 @@
 //! The files of an array's tasks come into one directory. If their names can be equal, each task gets a directory in it.
 //! The files of a retried task come from the run that counts.
 
+mod bulk_lists;
 mod copying;
 mod destination;
 mod follow;
@@ -17,7 +18,7 @@ pub(crate) mod sync;
 mod verdict;
 mod version;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -36,6 +37,7 @@ use flockwork_views::{AttemptView, FileView, FilesView, JobView, OriginalsView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
+use self::bulk_lists::SmallFiles;
 use self::copying::Wanted;
 pub(crate) use self::destination::{is_temporary_name, temporary_name};
 use self::placing::Placer;
@@ -175,6 +177,7 @@ struct Source {
     project: Option<ObjectId>,
     /// Whether each list that was read after the end of the job has the same files.
     has_one_list: bool,
+    small_files: OnceCell<SmallFiles>,
     version: Version,
 }
 
@@ -192,6 +195,11 @@ impl Source {
             Some(_) | None => false,
         };
         !self.is_incomplete || !self.gaps.is_empty() && self.gaps.iter().all(is_delivered)
+    }
+
+    /// The beginning of the notes on its files.
+    fn label(&self, is_task: bool) -> String {
+        if is_task { format!("task {}: ", self.directory) } else { String::new() }
     }
 
     /// Returns `None` if the task has no such files.
@@ -216,6 +224,7 @@ impl Source {
                 && job.attempts.len() == 1
                 && job.checkpoint.is_none()
                 && !job.removed,
+            small_files: OnceCell::new(),
             earlier_versions: if job.attempts.len() > 1 {
                 "`--attempt N` copies earlier versions"
             } else {
@@ -345,13 +354,27 @@ async fn lists_of(
     staging: Option<&Staging>,
     losses: &Losses,
 ) -> Result<Vec<FileList>, Failure> {
+    let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
+    let mut known = BTreeMap::new();
+    for source in sources.iter().filter(|source| source.has_one_list) {
+        if let Some(list) = staging.and_then(|staging| staging.take_list(source.id)) {
+            known.insert(source.id, list);
+        }
+    }
+    let unread = sources.iter().filter(|source| !known.contains_key(&source.id)).collect();
+    known.extend(bulk_lists::read(client, unread, &bar).await?);
+    bar.set_position(0);
     let mut listing = Vec::with_capacity(sources.len());
     for source in sources {
+        let list = known.remove(&source.id);
         listing.push(async move {
-            if source.has_one_list
-                && let Some(list) = staging.and_then(|staging| staging.take_list(source.id))
-            {
-                return checked_list(list, source, "", Vec::new());
+            if let Some(list) = list {
+                return checked_list(
+                    list,
+                    source,
+                    &source.label(job.tasks.is_some()),
+                    Vec::from_iter(source.note.clone()),
+                );
             }
             match files_of(client, source, job.tasks.is_some()).await {
                 Err(failure) if has_others || has_no_copy(&failure) => {
@@ -364,7 +387,6 @@ async fn lists_of(
             }
         });
     }
-    let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
     let is_running = sources.iter().any(|source| source.version.running);
     let waiting = if is_running { "the node of the job stores its files" } else { "reading the list" };
@@ -548,7 +570,7 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Fi
         ));
     }
     let (mut list, mut all_notes) = (source.version.list(client, source.id).await, Vec::from_iter(source.note.clone()));
-    let who = if is_task { format!("task {}: ", source.directory) } else { String::new() };
+    let who = source.label(is_task);
     // A task may have ended meanwhile.
     if let Some(failure) =
         list.as_ref().err().filter(|failure| is_task && source.version.running && failure.kind == Kind::Refused)

@@ -300,6 +300,9 @@ async fn logs_of(
         reader.show_whole(lines).await?;
         return Ok(exit::SUCCESS);
     }
+    if let Some(lines) = args.tail {
+        reader.request_only_end(lines);
+    }
     if args.tail.is_some() && args.follow {
         // The output so far is read first, because its end decides which lines are shown.
         (reader.tail, reader.is_followed_later) = (args.tail, true);

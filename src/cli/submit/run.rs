@@ -176,6 +176,7 @@ async fn follow(
     }
     let mut reader = LogReader::new(client, id, OutputForm::Table);
     reader.attempts = Some("all".to_owned());
+    reader.checks_cwd = true;
     reader.keep_to_one_run(failed_output);
     if std::io::stderr().is_terminal() {
         let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(spinner_text(id)));

@@ -8,7 +8,7 @@ pub mod locality;
 
 use std::io;
 
-pub use self::frames::{MIN_PACKED_BYTES, Unpacker, ZSTD, frame};
+pub use self::frames::{MIN_PACKED_BYTES, Packer, Unpacker, ZSTD, frame};
 
 pub const LEVEL: i32 = 1;
 

@@ -49,6 +49,8 @@ async fn role_read_sees_nothing_that_a_job_with_a_secret_has_written() {
         }
     }
     assert_eq!(read(&cluster, &format!("/v1/jobs/{secret}/files"), Some(reader)).await.0, 403);
+    let (_, lists) = read(&cluster, &format!("/v1/file-lists?contents=true&jobs={secret},{plain}"), Some(reader)).await;
+    assert!(lists.starts_with(r#"{"lists":[null,{"#), "{lists}");
     let (_, list) = read(&cluster, "/v1/jobs", Some(reader)).await;
     assert_eq!(list.matches(PASSWORD).count(), 1, "only the other job shows its progress: {list}");
 }

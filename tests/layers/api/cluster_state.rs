@@ -238,6 +238,7 @@ async fn openapi_document_has_every_route() {
         "get /v1/disks",
         "get /v1/events",
         "get /v1/export",
+        "get /v1/file-lists",
         "get /v1/files/{id}",
         "get /v1/jobs",
         "get /v1/jobs/{id}",

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use axum::http::HeaderMap;
 use flockwork_model::wire::Stream;
 use flockwork_views::{LogLine, LogsView};
 use futures_util::{StreamExt, stream};
 
-use super::{LogPart, LogReadState, Selection, line_of, parts};
+use super::{LogPart, LogReadState, Selection, line_of, parts, wants_job};
 use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::Query;
@@ -39,16 +40,23 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
         ("jobs" = String, Query, description = "Up to 200 IDs, separated by commas"),
         ("stream" = Option<Stream>, Query, description = "Only this output. The default is both"),
         ("attempt" = Option<String>, Query, description = "A number, or `all`. The default is the attempt that succeeded, else the last one"),
+        ("Flockwork-With-Job" = Option<String>, Header, description = "With any value, the last line of each job has the `job` if it has succeeded"),
     ),
     responses((status = 200, body = LogsView)))]
-pub(crate) async fn read_many(State(app): State<App>, mut query: Query) -> Result<Json<LogsView>, ApiError> {
+pub(crate) async fn read_many(
+    State(app): State<App>,
+    mut query: Query,
+    headers: HeaderMap,
+) -> Result<Json<LogsView>, ApiError> {
     let selection = Selection::take(&mut query)?;
     let jobs = query.finish_with_jobs()?;
     let slot = Arc::new(app.long_slot()?);
     let _turn = slot.download_turn((MAX_OUTPUT_BYTES * MAX_CONCURRENT_READS + MAX_RESPONSE_BYTES) as u64).await;
+    let job_for = wants_job(headers);
     let reads = stream::iter(jobs).map(|job| {
         let opening = LogReadState::open(app.clone(), job, selection.clone(), false, Arc::clone(&slot));
-        async move { whole_output(opening.await.ok()?).await }
+        let job_for = job_for.clone();
+        async move { whole_output(LogReadState { job_for, ..opening.await.ok()? }).await }
     });
     let mut outputs = reads.buffered(MAX_CONCURRENT_READS).take_until(tokio::time::sleep(READ_TIMEOUT)).boxed();
     let mut logs = Vec::new();
@@ -74,10 +82,12 @@ async fn whole_output(reading: LogReadState) -> Option<(Vec<LogLine>, usize)> {
     let mut parts = parts(LogReadState { whole_characters: true, ..reading });
     let mut lines = Vec::new();
     let mut size = 0;
+    let mut size_of_job = 0;
     while let Some(part) = parts.next().await {
         match &part {
             LogPart::Bytes { bytes, .. } => size += bytes.len() + LINE_OVERHEAD_BYTES,
-            LogPart::End(..) => {}
+            LogPart::End(_, Some(success)) => size_of_job = success.job.to_string().len(),
+            LogPart::End(_, None) => {}
             LogPart::Missing(_) | LogPart::Broken(_) => return None,
         }
         if size > MAX_OUTPUT_BYTES {
@@ -85,5 +95,5 @@ async fn whole_output(reading: LogReadState) -> Option<(Vec<LogLine>, usize)> {
         }
         lines.push(line_of(part));
     }
-    Some((lines, size))
+    Some((lines, size + size_of_job))
 }

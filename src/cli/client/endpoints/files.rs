@@ -10,8 +10,8 @@ use flockwork_model::patch::Signatures;
 use flockwork_model::stored::{DirectoryBody, PACKS_HEADER};
 use flockwork_model::wire::Stream;
 use flockwork_views::{
-    BulkView, FilesView, LEASE_HEADER, LogsView, MissingView, RemovalView, ResultsView, SpaceView, WITH_JOB_HEADER,
-    Word,
+    BulkView, CHECK_CWD_HEADER, FileListsView, FilesView, LEASE_HEADER, LogsView, MissingView, RemovalView,
+    ResultsView, SpaceView, WITH_JOB_HEADER, Word,
 };
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -41,6 +41,8 @@ pub(crate) struct LogQuery<'a> {
     /// A number, or `all`.
     pub(crate) attempt: Option<&'a str>,
     pub(crate) last_bytes: Option<usize>,
+    /// Whether the last line should say if no node has the job's directory.
+    pub(crate) checks_cwd: bool,
 }
 
 impl Client {
@@ -160,9 +162,21 @@ impl Client {
         )
     }
 
+    /// The last line of each output has its job, if that has succeeded.
+    pub(crate) fn short_logs_with_jobs(&self, jobs: &[ObjectId]) -> Call<'_, LogsView> {
+        self.call(request_for_many("/v1/logs", jobs).header(WITH_JOB_HEADER, 1))
+    }
+
+    pub(crate) fn file_lists(&self, jobs: &[ObjectId], with_contents: bool) -> Call<'_, FileListsView> {
+        self.call(request_for_many("/v1/file-lists", jobs).flag("contents", with_contents))
+    }
+
     /// Each line is a [`LogLine`](flockwork_views::LogLine).
     pub(crate) fn log_lines(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
-        let request = log_request(job, query).accept("application/x-ndjson");
+        let mut request = log_request(job, query).accept("application/x-ndjson");
+        if query.checks_cwd {
+            request = request.header(CHECK_CWD_HEADER, true);
+        }
         self.download(if query.follow { request.header(WITH_JOB_HEADER, 1) } else { request })
     }
 
@@ -200,7 +214,7 @@ fn file_request(job: ObjectId, path: &str) -> Request {
     Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path)))
 }
 
-fn log_request(job: ObjectId, LogQuery { follow, stream, attempt, last_bytes }: LogQuery<'_>) -> Request {
+fn log_request(job: ObjectId, LogQuery { follow, stream, attempt, last_bytes, .. }: LogQuery<'_>) -> Request {
     Request::get(format!("/v1/jobs/{job}/logs"))
         .flag("follow", follow)
         .optional("stream", stream.map(Word::Known))

@@ -3,6 +3,7 @@
 //! - A [`Watcher`] says which tasks have ended, and reads each array about once a second. If its counts show that an event
 //!   was lost, the list of its tasks is read.
 //! - The files of a task are copied at its end, whatever the order. Its output is reported after they have arrived.
+//! - One request reads the short outputs of all tasks that have succeeded meanwhile. Other outputs have a request each.
 //! - Only a few large outputs are in memory at once.
 //! - All requests are stored futures, so the caller may stop waiting for [`Follower::next`] at any time.
 
@@ -13,7 +14,7 @@ use std::time::Duration;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::wire::Stream;
-use flockwork_views::{JobView, ShortJobView};
+use flockwork_views::{JobView, LogLine, MAX_JOBS_PER_READ, ShortJobView};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::sleep;
@@ -124,6 +125,9 @@ struct Check {
 
 type Requests<'a, T> = FuturesUnordered<LocalBoxFuture<'a, Result<T, Failure>>>;
 
+/// For each task, its whole output with its job in the last line, or `None` if it needs a request of its own.
+type ShortOutputs = BTreeMap<u32, Option<Vec<LogLine>>>;
+
 /// Follows the arrays of one command.
 pub(super) struct Follower<'a> {
     client: &'a Client,
@@ -144,6 +148,9 @@ pub(super) struct Follower<'a> {
     unread: BTreeMap<u32, (ObjectId, Rc<Task>)>,
     /// Those of them that have an output.
     readable: BTreeSet<u32>,
+    /// At most one request, so that the next one has all tasks that end meanwhile.
+    reading_many: Requests<'a, ShortOutputs>,
+    short_outputs: ShortOutputs,
     reading: Requests<'a, EndedTask>,
     /// With [`Order::Input`]: the tasks that are read, with their outputs until it is their turn.
     held: BTreeMap<u32, Option<EndedTask>>,
@@ -165,6 +172,8 @@ impl<'a> Follower<'a> {
             arrays: BTreeMap::new(),
             unread: BTreeMap::new(),
             readable: BTreeSet::new(),
+            reading_many: Requests::new(),
+            short_outputs: BTreeMap::new(),
             reading: Requests::new(),
             held: BTreeMap::new(),
             checks: Requests::new(),
@@ -217,6 +226,7 @@ impl<'a> Follower<'a> {
             self.start_requests();
             tokio::select! {
                 Some(task) = self.reading.next() => self.handle_output(task?),
+                Some(outputs) = self.reading_many.next() => self.short_outputs.extend(outputs?),
                 Some(returned) = self.returns.next() => self.handle_returned(returned),
                 update = self.watcher.next(), if self.checks.len() < MAX_CHECKS => self.handle_update(update?),
                 Some(check) = self.checks.next() => self.handle_check(check?)?,
@@ -240,12 +250,32 @@ impl<'a> Follower<'a> {
             && self.reading.len().max(self.held.len()) < self.max_readers(number)
             && (!is_in_order || self.unread.keys().next() == Some(&number))
         {
+            if self.may_be_short(number) {
+                self.request_short_outputs();
+                break;
+            }
             self.readable.remove(&number);
+            let whole = self.short_outputs.remove(&number).flatten();
             let Some((array, task)) = self.unread.remove(&number) else { continue };
             self.held.extend((self.order == Order::Input).then_some((number, None)));
-            self.reading.push(read_task(self.client, array, task, self.jobs.remove(&number), self.order).boxed_local());
+            self.reading
+                .push(read_task(self.client, array, task, self.jobs.remove(&number), whole, self.order).boxed_local());
         }
         self.watcher.poll_timeout = if self.watcher.takes_turns() { SHARED_CHECK_INTERVAL } else { CHECK_INTERVAL };
+    }
+
+    /// Whether the request for many outputs has yet to try this task. A task whose job is known needs at most one request.
+    fn may_be_short(&self, task: u32) -> bool {
+        let is_known = self.short_outputs.contains_key(&task) || self.jobs.contains_key(&task);
+        !self.order.is_live() && !is_known && self.unread.contains_key(&task)
+    }
+
+    fn request_short_outputs(&mut self) {
+        if self.reading_many.is_empty() {
+            let next = self.readable.iter().take(MAX_JOBS_PER_READ).filter(|task| self.may_be_short(**task));
+            let tasks = next.map(|task| self.unread[task].0.of_task(*task)).collect();
+            self.reading_many.push(read_short_outputs(self.client, tasks).boxed_local());
+        }
     }
 
     fn handle_returned(&mut self, (number, copied): Returned) {
@@ -382,16 +412,38 @@ async fn list_tasks(client: &Client, check: Check) -> Result<Check, Failure> {
     Ok(Check { tasks, tries: check.tries + 1, ..check })
 }
 
+fn captured_bytes(reader: &LogReader<'_>) -> u64 {
+    reader.captured.iter().flatten().map(|(_, piece)| piece.len() as u64).sum()
+}
+
 fn output_bytes(job: &JobView) -> u64 {
     job.representative_attempt().map_or(0, |of| of.stdout_bytes.unwrap_or(0) + of.stderr_bytes.unwrap_or(0))
 }
 
-/// Reads the output of a task. With a live order, prints it until the task has ended.
+/// The result has the first of the `tasks`, and the further ones that have fitted into the response.
+async fn read_short_outputs(client: &Client, tasks: Vec<ObjectId>) -> Result<ShortOutputs, Failure> {
+    let logs = match client.short_logs_with_jobs(&tasks).await {
+        Ok(answer) if !answer.logs.is_empty() => answer.logs,
+        // The request for one task retries, and reports the cause.
+        Ok(_) => vec![None],
+        Err(failure) => {
+            if failure.kind == Kind::Unreachable && !client.has_live_node().await {
+                return Err(failure);
+            }
+            tasks.iter().map(|_| None).collect()
+        }
+    };
+    let has_job = |lines: &Vec<LogLine>| matches!(lines.last(), Some(LogLine::End { job: Some(_), .. }));
+    Ok(tasks.iter().zip(logs).map(|(task, lines)| (task.task_number(), lines.filter(has_job))).collect())
+}
+
+/// Reads the output of a task, unless it is there as a `whole`. With a live order, prints it until the task has ended.
 async fn read_task(
     client: &Client,
     array: ObjectId,
     task: Rc<Task>,
     ended: Option<JobView>,
+    whole: Option<Vec<LogLine>>,
     order: Order,
 ) -> Result<EndedTask, Failure> {
     let id = array.of_task(task.number);
@@ -407,24 +459,27 @@ async fn read_task(
         return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), returned_bytes: 0, missing });
     }
     reader.captured = Some(Vec::new());
+    if let Some(lines) = whole {
+        reader.show_whole(lines).await?;
+    }
     // After a node died, another one may answer that does not know yet how the task has ended, or what it has written.
-    let job = match ended {
+    let job = match reader.take_success()?.or(ended) {
         Some(job) => job,
         None => wait_once(client, id, None).await?.0,
     };
     let bytes = output_bytes(&job);
-    // A node reports a success together with the size of the output.
-    if bytes == 0 && job.state == JobState::Succeeded && !job.removed {
-        return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), returned_bytes: 0, missing: None });
-    }
     let mut missing = None;
     for tries in 1.. {
+        // A node reports a success together with the size of the output.
+        if tries == 1 && captured_bytes(&reader) == bytes && job.state == JobState::Succeeded && !job.removed {
+            break;
+        }
         let why = match reader.read(false).await? {
             LogEnd::Broken(why) => why,
             LogEnd::Complete => {
                 missing = reader.incomplete(None);
-                let read: usize = reader.captured.iter().flatten().map(|(_, piece)| piece.len()).sum();
-                if missing.is_some() || read as u64 >= bytes {
+                let read = captured_bytes(&reader);
+                if missing.is_some() || read >= bytes {
                     break;
                 }
                 format!("no node has sent more than {read} of {bytes} bytes of task {}", task.number)

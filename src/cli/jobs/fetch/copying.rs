@@ -114,6 +114,9 @@ impl Copier<'_> {
                 written
                     .write_all(&place.cut(pack, file).map_err(|error| Failure::internal(error.message))?)
                     .map_err(failed)?;
+            } else if let Some(content) = source.small_file(file) {
+                written.write_all(content).map_err(failed)?;
+                self.bar.inc(file.size);
             } else {
                 let route = if *is_unstored {
                     self.client.unstored_file(source.id, name)
@@ -146,6 +149,10 @@ impl Copier<'_> {
 
     async fn read_pack(&self, wanted: &Wanted<'_>, pack: FileRef, staging: Option<&Staging>) -> Result<Bytes, Failure> {
         let Wanted { source, name, path, .. } = wanted;
+        if let Some(content) = source.small_file(pack) {
+            self.bar.inc(pack.size);
+            return Ok(content.clone());
+        }
         let route = source.version.pack(self.client, source.id, name, pack);
         let local = self.dir.join(path);
         let mut bytes = Cursor::new(Vec::new());

@@ -19,7 +19,7 @@ use crate::output::error::{Failure, Kind};
 const LIVE_FILES_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// How long a node may take to list a million files.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Without any of these options, `fetch` copies the files that the job has left.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Args)]

@@ -14,6 +14,8 @@ pub(super) enum Output {
     Bytes(Stream, Option<Timestamp>, Vec<u8>),
     /// A note for people, printed to standard error.
     Note(String),
+    /// Earlier bytes of the next output were not requested. If [`keep_last`] leaves this item, they belong to the tail.
+    Unrequested,
 }
 
 /// Blocks while the reader of a pipe is slow. Returns the spinner, unless the output has removed it.
@@ -28,6 +30,7 @@ pub(super) fn print(
                 note(&text);
                 continue;
             }
+            Output::Unrequested => continue,
             Output::Bytes(stream, _, bytes) => (stream, bytes),
         };
         let mut write = || match &mut one_run {
@@ -98,6 +101,7 @@ mod tests {
         let text = |output: &Output| match output {
             Output::Bytes(_, _, bytes) => String::from_utf8_lossy(bytes).into_owned(),
             Output::Note(text) => text.clone(),
+            Output::Unrequested => String::new(),
         };
         queued.iter().map(text).collect()
     }

@@ -3,6 +3,7 @@
 //! - A node sends output in pieces. Each names its attempt, its stream and its offset.
 //! - The reader remembers how far it has shown each stream. If a node stops answering, another node sends everything
 //!   from the beginning, and the reader skips what it has shown. No output is shown twice or left out.
+//! - For `--tail`, the reader requests only the end of each output, and a longer end whenever that was too short.
 //! - Missing output is an error. The reader says on standard error which bytes are missing and why, and the command
 //!   does not exit with 0. The same holds if a file or pipe has not got [the output of one attempt](OneRun).
 
@@ -19,9 +20,10 @@ use serde_json::Value;
 
 use super::one_run::{FailedOutput, OneRun};
 use super::printing::{Output, keep_last, print, write_now};
-use crate::client::Client;
+use crate::client::compression::ReadError;
 use crate::client::endpoints::LogQuery;
 use crate::client::watcher::{accept_success, wait_once};
+use crate::client::{Client, notes};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{OutputForm, beside_bars, note};
 
@@ -36,6 +38,16 @@ const UNKNOWN_TIME: &str = "------------------------";
 
 /// How often the reader requests the rest of the output after the job has ended.
 const MAX_TRIES_AFTER_END: u32 = 4;
+
+/// The shortest end that `--tail` requests, in bytes. It exceeds the end in the job's record, so that the node which ran
+/// the job tells the exact order and times.
+const MIN_END_BYTES: usize = 32 << 10;
+
+/// The first guess for the length of a line, in bytes.
+const USUAL_LINE_BYTES: usize = 128;
+
+/// An end that was too short grows by this factor. A higher one saves round trips, and moves more needless bytes.
+const END_GROWTH: usize = 4;
 
 /// Consecutive bytes of one output.
 #[derive(Debug)]
@@ -111,6 +123,12 @@ pub(crate) struct LogReader<'a> {
     pub(crate) captured: Option<Vec<(Stream, Vec<u8>)>>,
     /// Print only this number of lines, when a node has sent all output.
     pub(super) tail: Option<usize>,
+    /// Request only so many bytes at the end of each output.
+    last_bytes: Option<usize>,
+    /// Whether the last line should say if no node has the job's directory, which saves `run` a request.
+    pub(crate) checks_cwd: bool,
+    /// Whether it has said so.
+    is_cwd_on_no_node: bool,
     /// Whether [`follow`](Self::follow) continues after this output, and may complete its last line.
     pub(super) is_followed_later: bool,
     /// The first attempt of which output was shown.
@@ -147,6 +165,9 @@ impl<'a> LogReader<'a> {
             queued: Vec::new(),
             captured: None,
             tail: None,
+            last_bytes: None,
+            checks_cwd: false,
+            is_cwd_on_no_node: false,
             is_followed_later: false,
             first_attempt: None,
             newest_attempt: None,
@@ -160,6 +181,21 @@ impl<'a> LogReader<'a> {
     /// Lets [`follow`](Self::follow) give a file or pipe the standard output of only one attempt.
     pub(crate) fn keep_to_one_run(&mut self, failed_output: FailedOutput) {
         self.one_run = OneRun::of_stdout(failed_output);
+    }
+
+    /// Begins with an end of each output that probably has so many lines.
+    pub(super) fn request_only_end(&mut self, lines: usize) {
+        self.last_bytes = lines.checked_mul(USUAL_LINE_BYTES).map(|bytes| bytes.max(MIN_END_BYTES));
+    }
+
+    /// Returns the job, if the last line of the output has said that it has succeeded.
+    pub(crate) fn take_success(&mut self) -> Result<Option<JobView>, Failure> {
+        let Some(raw) = self.succeeded_job.take() else { return Ok(None) };
+        let job = accept_success(self.client, &raw)?;
+        if self.is_cwd_on_no_node {
+            notes::drop_withheld(&job);
+        }
+        Ok(Some(job))
     }
 
     /// Prepares for the standard output of another attempt than before. `job` is at least as new as that attempt.
@@ -217,8 +253,8 @@ impl<'a> LogReader<'a> {
                 // The job may be reachable even if its output is not. Another attempt may follow.
                 Err(failure) => Some(failure.message),
             };
-            let job = match self.succeeded_job.take() {
-                Some(raw) => accept_success(self.client, &raw)?,
+            let job = match self.take_success()? {
+                Some(job) => job,
                 None => wait_once(self.client, self.job, Some(RETRY_DELAY)).await?.0,
             };
             if !job.state.is_terminal() {
@@ -280,17 +316,63 @@ impl<'a> LogReader<'a> {
 
     /// Shows the output that has not been shown yet. With `follow`, returns when the job has ended.
     pub(crate) async fn read(&mut self, follow: bool) -> Result<LogEnd, Failure> {
+        loop {
+            if let Some(end) = self.read_response(follow).await? {
+                return Ok(end);
+            }
+            self.last_bytes = self.last_bytes.and_then(|bytes| bytes.checked_mul(END_GROWTH));
+            if self.tail.is_some() {
+                // Nothing was printed, so the reader begins again.
+                self.queued.clear();
+                self.shown_until.clear();
+                self.missing.clear();
+                self.first_attempt = None;
+                self.newest_attempt = None;
+                self.has_reported_untimed = false;
+            }
+        }
+    }
+
+    /// Passes over the bytes before this line that were not requested. Returns false if they must be shown.
+    fn skip_unrequested(&mut self, line: &LogLine) -> bool {
+        let (attempt, stream, offset, at) = match line {
+            LogLine::Text { attempt, stream, offset, at, .. } | LogLine::Bytes { attempt, stream, offset, at, .. } => {
+                (*attempt, *stream, *offset, *at)
+            }
+            LogLine::Missing(missing) => (missing.attempt, missing.stream, missing.offset, None),
+            LogLine::End { .. } | LogLine::Error { .. } => return true,
+        };
+        if self.last_bytes.is_none() || offset <= self.shown_until.get(&(attempt, stream)).copied().unwrap_or(0) {
+            return true;
+        }
+        let is_too_old = at.zip(self.since).is_some_and(|(at, since)| at < since);
+        let is_of_earlier_attempt = self.first_attempt.is_some_and(|first| attempt < first);
+        if !is_too_old && !is_of_earlier_attempt {
+            if self.tail.is_none() {
+                return false;
+            }
+            self.queued.push(Output::Unrequested);
+        }
+        self.shown_until.insert((attempt, stream), offset);
+        true
+    }
+
+    /// Sends one request. Returns `None` if the requested end of the output was too short.
+    async fn read_response(&mut self, follow: bool) -> Result<Option<LogEnd>, Failure> {
         // After a broken connection, the attempt that was shown first may no longer be the newest.
         let attempt = self.attempts.as_deref().or(self.first_attempt.map(|_| "all"));
         let asks_for_all = attempt == Some("all");
-        let query = LogQuery { follow, stream: self.stream, attempt, last_bytes: None };
-        let mut stream = self.client.log_lines(self.job, query).open().await?;
+        let query =
+            LogQuery { follow, stream: self.stream, attempt, last_bytes: self.last_bytes, checks_cwd: self.checks_cwd };
+        let mut stream = self.client.log_lines(self.job, query).open_compressed().await?;
         let (mut pending, mut cut_short) = (Vec::new(), BTreeSet::new());
         loop {
             let bytes = match stream.next().await {
                 Ok(Some(bytes)) => bytes,
-                Ok(None) => return Ok(LogEnd::Broken(stream.give_up("the output ended early"))),
-                Err(why) => return Ok(LogEnd::Broken(stream.give_up(&why))),
+                Ok(None) => return Ok(Some(LogEnd::Broken(stream.give_up("the output ended early")))),
+                Err(ReadError::Broken(why) | ReadError::Damaged(why)) => {
+                    return Ok(Some(LogEnd::Broken(stream.give_up(&why))));
+                }
             };
             pending.extend_from_slice(&bytes);
             if let Some(end) = pending.iter().rposition(|byte| *byte == b'\n') {
@@ -304,6 +386,9 @@ impl<'a> LogReader<'a> {
                         Err(error) if error.is_data() => continue,
                         parsed => parsed?,
                     };
+                    if !self.skip_unrequested(&parsed) {
+                        return Ok(None);
+                    }
                     match &parsed {
                         LogLine::Missing(missing) if !missing.tail => {
                             _ = cut_short.insert((missing.attempt, missing.stream));
@@ -317,7 +402,10 @@ impl<'a> LogReader<'a> {
                 }
                 self.print_or_keep_tail().await?;
                 match end {
-                    Some(Some(why)) => return Ok(LogEnd::Broken(stream.give_up(&why))),
+                    Some(Some(why)) => return Ok(Some(LogEnd::Broken(stream.give_up(&why)))),
+                    Some(None) if self.queued.iter().any(|output| matches!(output, Output::Unrequested)) => {
+                        return Ok(None);
+                    }
                     Some(None) => {
                         // This answer has the ends that an earlier one lacked, even if they have no bytes.
                         for (_, parts) in
@@ -326,7 +414,7 @@ impl<'a> LogReader<'a> {
                             parts.rest = None;
                         }
                         self.print_rest(follow).await?;
-                        return Ok(LogEnd::Complete);
+                        return Ok(Some(LogEnd::Complete));
                     }
                     None => {}
                 }
@@ -361,7 +449,10 @@ impl<'a> LogReader<'a> {
                 self.show(&Piece { stream, attempt, offset, at, bytes }, line);
             }
             LogLine::Missing(missing) => self.report_missing(&missing),
-            LogLine::End { job, .. } => self.succeeded_job = job,
+            LogLine::End { job, cwd_on_no_node, .. } => {
+                self.succeeded_job = job;
+                self.is_cwd_on_no_node = cwd_on_no_node;
+            }
             LogLine::Error { .. } => {}
         }
         Ok(())
@@ -448,6 +539,7 @@ impl<'a> LogReader<'a> {
             for output in queued {
                 match output {
                     Output::Note(text) => note(&text),
+                    Output::Unrequested => {}
                     Output::Bytes(stream, _, bytes) => captured.push((stream, bytes)),
                 }
             }

@@ -1,6 +1,6 @@
 //! Packs and unpacks HTTP bodies of any length with `Content-Encoding: zstd`, in bounded memory.
 
-use std::io;
+use std::io::{self, Write};
 
 use bytes::{Buf, Bytes};
 use zstd::stream::raw::{DParameter, Decoder, InBuffer, Operation, OutBuffer};
@@ -19,6 +19,9 @@ const MAX_WINDOW_LOG: u32 = 23;
 /// The most bytes that are unpacked at once.
 const PART_BYTES: usize = 256 << 10;
 
+/// 128 KiB. Lines of a log resemble their neighbours, and a node keeps this window for each follower.
+const STREAM_WINDOW_LOG: u32 = 17;
+
 /// Returns a frame with a checksum. A body is a row of frames, so each part gets the effort that pays for it.
 pub fn frame(part: &[u8]) -> io::Result<Bytes> {
     // The lowest level does little more than copy.
@@ -26,6 +29,36 @@ pub fn frame(part: &[u8]) -> io::Result<Bytes> {
     let mut compressor = zstd::bulk::Compressor::new(level)?;
     compressor.include_checksum(true)?;
     Ok(compressor.compress(part)?.into())
+}
+
+/// Packs one frame whose parts come over time. Later parts refer to earlier ones, so single lines shrink too.
+pub struct Packer(zstd::Encoder<'static, Vec<u8>>);
+
+impl std::fmt::Debug for Packer {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Packer").finish_non_exhaustive()
+    }
+}
+
+impl Packer {
+    pub fn new() -> io::Result<Self> {
+        let mut encoder = zstd::Encoder::new(Vec::new(), LEVEL)?;
+        encoder.window_log(STREAM_WINDOW_LOG)?;
+        Ok(Self(encoder))
+    }
+
+    /// Returns bytes from which the receiver can unpack all parts so far. `None` ends the frame.
+    pub fn pack(&mut self, parts: Vec<Option<Bytes>>) -> io::Result<Bytes> {
+        for part in parts.iter().flatten() {
+            self.0.write_all(part)?;
+        }
+        if parts.contains(&None) {
+            self.0.do_finish()?;
+        } else {
+            self.0.flush()?;
+        }
+        Ok(std::mem::take(self.0.get_mut()).into())
+    }
 }
 
 /// Unpacks frames that arrive in parts.
