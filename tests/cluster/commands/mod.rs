@@ -2,6 +2,7 @@
 
 mod clients;
 mod console;
+mod few_bytes;
 mod finding;
 mod long_lists;
 mod missing_parts;

@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 use crate::harness::hosts::{Hosts, SEED};
 use crate::processes::long_sleep;
 
-async fn reads_of(cluster: &Cluster, route: &str) -> u32 {
+pub(super) async fn reads_of(cluster: &Cluster, route: &str) -> u32 {
     let metrics = cluster.request(0, Method::GET, "/metrics").send().await.unwrap().text().await.unwrap();
     let name = format!("flockwork_http_requests_total{{method=\"GET\",route=\"{route}\",status=\"200\"}} ");
     metrics.lines().find_map(|line| line.strip_prefix(&name)).map_or(0, |count| count.parse().unwrap())

@@ -14,9 +14,11 @@ use std::time::{Duration, SystemTime};
 
 use flockwork_model::array::MAX_TASKS;
 use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::spec::Spec;
+use flockwork_model::spec::{Spec, Stdin};
+use futures_util::future::{FutureExt, join_all};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -25,11 +27,12 @@ use super::files::columns;
 use super::files::returns::Returns;
 use super::follower::{EndedTask, Follower, News};
 use super::halt::{HaltRule, Tally};
+use super::input::TaskInput;
 use super::journal::{Delivery, Journal, Line, NotedTask};
 use super::queue::InputQueue;
 use super::report::{OTHER_ERROR, Report};
 use super::results::ResultFiles;
-use super::specs::{BLOCK_FILE, Specs};
+use super::specs::{MAX_BLOCK_BYTES_IN_SPEC, Specs};
 use super::task::{Task, TaskBuilder};
 use super::termination::Termination;
 use crate::client::Client;
@@ -48,6 +51,9 @@ use crate::submit::long_lists::GrowingList;
 
 /// How long the command may take to cancel its tasks after a signal of [`Termination`].
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The most submits at the same time. Each needs a connection.
+const MAX_PARALLEL_SUBMITS: usize = 16;
 
 /// The rules for starting tasks.
 #[derive(Debug, Clone, Copy)]
@@ -99,6 +105,7 @@ struct Dispatcher<'a> {
     /// The slots of the other tasks. Collected tasks can have equal ones.
     used_slots: Vec<u32>,
     has_returns: bool,
+    has_submitted: bool,
     next_start: Instant,
     /// Whether no further task is submitted.
     is_stopped: bool,
@@ -171,6 +178,7 @@ async fn dispatch<'a>(
         free_slots: VecDeque::new(),
         used_slots: Vec::new(),
         has_returns: false,
+        has_submitted: false,
         next_start: Instant::now(),
         is_stopped: false,
         is_cancelled: false,
@@ -228,6 +236,14 @@ fn with_advice(failure: Failure, advice: &str) -> Failure {
     if failure.kind == Kind::Unreachable { failure.with_hint(advice) } else { failure }
 }
 
+async fn send(session: &Session, client: &Client, spec: Spec, tasks: &[Rc<Task>]) -> Result<ObjectId, Failure> {
+    let outcomes = super::missing_dir::submit(session, client, spec, tasks).await?;
+    let [outcome] = outcomes.as_slice() else {
+        return Err(Failure::internal("the node did not answer with exactly one job"));
+    };
+    outcome.id()
+}
+
 fn arrival_of(EndedTask { task, job, returned_bytes, .. }: &EndedTask) -> Event {
     let logs = job.attempts.iter().flat_map(|attempt| [attempt.stdout_bytes, attempt.stderr_bytes]).flatten();
     Event::Arrived {
@@ -239,23 +255,27 @@ fn arrival_of(EndedTask { task, job, returned_bytes, .. }: &EndedTask) -> Event 
 }
 
 impl Plan {
+    /// Only an upload that outlasts the short lease gets that of `client`, because `--cleanup` could not free it early.
+    async fn store_again(&self, client: &Client, block: Vec<u8>) -> Result<FileRef, Failure> {
+        let since = SystemTime::now();
+        let file = self.uploader.store_bytes(block.clone()).await?;
+        if is_whole(&self.uploader, file, since).await? { Ok(file) } else { client.store_bytes(block).await }
+    }
+
     /// Adds the inputs of the array that has `task`. If an input was freed after its short lease, it is stored again.
     async fn add_inputs(
         &mut self,
         client: &Client,
         spec: &mut Spec,
         task: &Task,
-        block: Option<Vec<u8>>,
+        input: Option<TaskInput>,
     ) -> Result<(), Failure> {
         let shared = spec.files_in.clone();
-        if let Some(block) = block {
-            let since = SystemTime::now();
-            let spare = block.clone();
-            self.specs.add_block(&self.uploader, spec, block).await?;
-            if let Some(file) = spec.files_in.get(BLOCK_FILE)
-                && !is_whole(&self.uploader, *file, since).await?
-            {
-                client.store_bytes(spare).await?;
+        if let Some(TaskInput { block: Some(block), block_upload, .. }) = input {
+            match block_upload.and_then(|upload| upload.stored) {
+                Some((file, since)) if is_whole(&self.uploader, file, since).await? => self.specs.add_block(spec, file),
+                _ if block.len() <= MAX_BLOCK_BYTES_IN_SPEC => spec.stdin = Some(Stdin(block)),
+                _ => self.specs.add_block(spec, self.store_again(client, block).await?),
             }
         }
         columns::add_files(client, spec, task).await?;
@@ -293,7 +313,7 @@ impl Dispatcher<'_> {
         // Only one array runs at a time, so that together they keep the limit.
         let mut before = None;
         for (spec, chunk) in arrays.into_iter().zip(chunks) {
-            before = Some(self.submit(spec, before, chunk, None).await?);
+            before = Some(self.submit(spec, before, chunk).await?);
         }
         Ok(())
     }
@@ -326,9 +346,12 @@ impl Dispatcher<'_> {
         Ok(())
     }
 
-    fn take_slot(&mut self) -> u32 {
+    fn take_slot(&mut self, taken: &[u32]) -> u32 {
         let freed = std::iter::from_fn(|| self.free_slots.pop_front());
-        freed.chain(1..=u32::MAX).find(|slot| !self.used_slots.contains(slot)).unwrap_or(u32::MAX)
+        freed
+            .chain(1..=u32::MAX)
+            .find(|slot| !self.used_slots.contains(slot) && !taken.contains(slot))
+            .unwrap_or(u32::MAX)
     }
 
     /// Submits the waiting tasks for which there is room.
@@ -336,51 +359,102 @@ impl Dispatcher<'_> {
         self.collect_earlier()?;
         let pace = self.plan.pace;
         let room = if self.next_start > Instant::now() { 0 } else { self.room() };
-        let room = if pace.is_one_by_one { room.min(1) } else { room };
+        // The first array goes alone, because it begins the list, and shows whether the nodes accept such tasks.
+        let at_once = if pace.delay.is_none() && self.has_submitted { MAX_PARALLEL_SUBMITS } else { 1 };
+        let room = if pace.is_one_by_one { room.min(at_once) } else { room };
+        if pace.is_one_by_one && self.plan.inputs.len() < room {
+            self.plan.inputs.receive().now_or_never();
+        }
         let due = self.plan.inputs.iter().take(room).take_while(|input| input.earlier.is_none()).count();
-        let mut inputs = self.plan.inputs.take(due);
-        if let ([input], true) = (&mut inputs[..], pace.is_one_by_one) {
-            let slot = self.take_slot();
-            let task = [Rc::new(self.plan.builder.build(input, slot)?)];
-            self.submit(self.plan.specs.array(&task), None, &task, input.block.take()).await?;
+        let inputs = self.plan.inputs.take(due);
+        if pace.is_one_by_one && !inputs.is_empty() {
+            self.submit_each(inputs).await?;
             self.next_start = Instant::now() + pace.delay.unwrap_or_default();
         } else if !inputs.is_empty() {
             let tasks: Vec<Rc<Task>> =
                 inputs.iter().map(|input| self.plan.builder.build(input, 0).map(Rc::new)).collect::<Result<_, _>>()?;
             for chunk in self.plan.specs.chunks(&tasks)? {
-                self.submit(self.plan.specs.array(chunk), None, chunk, None).await?;
+                self.submit(self.plan.specs.array(chunk), None, chunk).await?;
             }
         }
         Ok(())
     }
 
+    /// Submits an array for each input. Their requests travel at the same time, so that they share a round trip.
+    async fn submit_each(&mut self, inputs: Vec<TaskInput>) -> Result<(), Failure> {
+        let mut arrays: Vec<(Spec, [Rc<Task>; 1])> = Vec::new();
+        let mut outcome = Ok(());
+        for input in inputs {
+            let taken: Vec<u32> = arrays.iter().map(|(_, [task])| task.slot).collect();
+            match self.prepare_single(input, &taken).await {
+                Ok(array) => arrays.push(array),
+                Err(failure) => {
+                    outcome = Err(failure);
+                    break;
+                }
+            }
+        }
+        let (session, client) = (self.session, self.client);
+        let sending = arrays.into_iter().map(|(spec, task)| async move {
+            let submitted = send(session, client, spec, &task).await;
+            (submitted, task)
+        });
+        let mut refusal = None;
+        for (submitted, task) in self.follower.during(join_all(sending)).await {
+            match submitted {
+                Ok(array) => self.record(array, None, &task, refusal.is_some()),
+                Err(failure) => refusal = refusal.or(Some(failure)),
+            }
+        }
+        refusal.map_or(outcome, Err)
+    }
+
+    /// Gives a task its slot, which is none of those `taken`, and its block.
+    async fn prepare_single(&mut self, input: TaskInput, taken: &[u32]) -> Result<(Spec, [Rc<Task>; 1]), Failure> {
+        let slot = self.take_slot(taken);
+        let task = [Rc::new(self.plan.builder.build(&input, slot)?)];
+        Ok((self.prepare(self.plan.specs.array(&task), None, &task, Some(input)).await?, task))
+    }
+
     /// Submits an array, which waits for the end of the array `after`.
-    async fn submit(
+    async fn submit(&mut self, spec: Spec, after: Option<ObjectId>, tasks: &[Rc<Task>]) -> Result<ObjectId, Failure> {
+        let spec = self.prepare(spec, after, tasks, None).await?;
+        let array = self.follower.during(send(self.session, self.client, spec, tasks)).await?;
+        self.record(array, after, tasks, false);
+        Ok(array)
+    }
+
+    fn growth_after(&self, tasks: &[Rc<Task>]) -> Growth {
+        let is_last = tasks.last().map(|task| task.number) == self.plan.last_task;
+        if is_last { Growth::Complete } else { Growth::Open }
+    }
+
+    /// Completes the spec of an array. `input` is that of its only task.
+    async fn prepare(
         &mut self,
         mut spec: Spec,
         after: Option<ObjectId>,
         tasks: &[Rc<Task>],
-        block: Option<Vec<u8>>,
-    ) -> Result<ObjectId, Failure> {
-        let is_last = tasks.last().map(|task| task.number) == self.plan.last_task;
-        let growth = if is_last { Growth::Complete } else { Growth::Open };
-        spec.key = self.list.next_key(tasks[0].number, growth);
+        input: Option<TaskInput>,
+    ) -> Result<Spec, Failure> {
+        spec.key = self.list.next_key(tasks[0].number, self.growth_after(tasks));
         spec.after.extend(after.map(|job| Dependency { job, condition: Condition::Ended }));
-        let last = &tasks[tasks.len() - 1];
-        // The next array names the files for all tasks, but not always those of this batch.
-        let for_shared = if spec.files_in.is_empty() { 0 } else { last.number.saturating_add(1) };
-        let kept_until = last.sent.as_ref().map_or(0, |sent| sent.directory.last_task).max(for_shared);
-        self.follower.during(self.plan.add_inputs(self.client, &mut spec, &tasks[0], block)).await?;
+        self.follower.during(self.plan.add_inputs(self.client, &mut spec, &tasks[0], input)).await?;
         check(&spec)?;
         for dir in tasks.iter().filter_map(|task| task.dir.as_ref()) {
             // If the directory stays missing, the task fails and says so.
             let _ = std::fs::create_dir_all(dir);
         }
-        let submitted = super::missing_dir::submit(self.session, self.client, spec, tasks);
-        let [outcome] = &self.follower.during(submitted).await?[..] else {
-            return Err(Failure::internal("the node did not answer with exactly one job"));
-        };
-        let id = outcome.id()?;
+        Ok(spec)
+    }
+
+    /// Notes a submitted array, and follows it. After a gap, which a refused array has left, the list stays incomplete.
+    fn record(&mut self, id: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>], follows_gap: bool) {
+        let growth = if follows_gap { Growth::Open } else { self.growth_after(tasks) };
+        let last = &tasks[tasks.len() - 1];
+        // The next array names the files for all tasks, but not always those of this batch.
+        let for_shared = if self.plan.specs.has_shared_files() { last.number.saturating_add(1) } else { 0 };
+        let kept_until = last.sent.as_ref().map_or(0, |sent| sent.directory.last_task).max(for_shared);
         let noted = |task: &Rc<Task>| NotedTask { number: task.number, slot: task.slot, fingerprint: task.fingerprint };
         let noted = tasks.iter().map(noted).collect();
         self.plan.journal.write(&Line::Submitted { array: id, cleans_up: self.plan.cleans_up, tasks: noted });
@@ -388,7 +462,7 @@ impl Dispatcher<'_> {
         let numbers = tasks.iter().map(|task| task.number).collect();
         self.tell_cleanup(Event::Submitted { array: id, tasks: numbers, kept_until });
         self.follow(id, after, tasks);
-        Ok(id)
+        self.has_submitted = true;
     }
 
     fn follow(&mut self, array: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>]) {
@@ -421,6 +495,12 @@ impl Dispatcher<'_> {
             () = self.plan.inputs.receive(), if has_room && !has_waiting && !is_complete => return Ok(false),
         };
         if let Some(news) = news {
+            self.handle(news).await?;
+        }
+        // The slots of all tasks that have ended during the last submit are filled together.
+        while self.plan.pace.is_one_by_one
+            && let Some(news) = self.follower.next().now_or_never().transpose()?.flatten()
+        {
             self.handle(news).await?;
         }
         Ok(false)

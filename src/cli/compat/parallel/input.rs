@@ -7,6 +7,7 @@ use std::os::unix::fs::FileTypeExt;
 use rand::seq::SliceRandom;
 use regex::Regex;
 
+use super::files::block_uploads::BlockUpload;
 use super::files::uploads::Sent;
 use super::journal::EarlierTask;
 use super::options::{InputArgs, ParallelArgs};
@@ -27,6 +28,7 @@ pub(super) struct TaskInput {
     pub(super) records: Vec<Record>,
     /// The standard input, with `--pipe`.
     pub(super) block: Option<Vec<u8>>,
+    pub(super) block_upload: Option<BlockUpload>,
     /// The files of `--transfer`, after they were stored.
     pub(super) sent: Option<Sent>,
     /// 0 without a journal.

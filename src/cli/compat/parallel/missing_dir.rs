@@ -3,6 +3,7 @@
 //! A task with a stored block of `--pipe` has no `cwd`, because it starts beside that block. A script enters the directory.
 
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use flockwork_model::array::fill_text;
 use flockwork_model::spec::Spec;
@@ -28,6 +29,9 @@ exit "$code""#;
 /// The position of the directory in the command of a task with a stored block: `SHELL -c SCRIPT SHELL DIR`.
 const DIR_ARGUMENT: usize = 4;
 
+/// Saves each further block the round trip for the same refusal.
+static IS_ON_NO_NODE: AtomicBool = AtomicBool::new(false);
+
 /// Submits the array of these tasks.
 pub(super) async fn submit(
     session: &Session,
@@ -40,18 +44,20 @@ pub(super) async fn submit(
     let named = path_in_scripts(tasks.iter().map(|task| task.command.as_str()));
     // The script would enter any directory with that path, so only the nodes that have the right one may get the task.
     origin.needed_for = named.clone().or_else(|| origin.path.as_ref().map(|_| ".".to_owned()));
-    match send(&spec).await {
-        Err(refusal) if is_on_no_node(&refusal) && named.is_none() => {
-            spec.cwd_origin = None;
-            ".".clone_into(&mut spec.command[DIR_ARGUMENT]);
-            send(&spec).await
+    let can_run_without = named.is_none() && origin.path.is_some();
+    if !(can_run_without && IS_ON_NO_NODE.load(Ordering::Relaxed)) {
+        match send(&spec).await {
+            Err(refusal) if is_on_no_node(&refusal) && can_run_without => IS_ON_NO_NODE.store(true, Ordering::Relaxed),
+            Err(refusal) if is_on_no_node(&refusal) => return Err(refusal.with_hint(
+                "add --sync to send it and get the results back, or `--wd ...` to start in an empty one; `--wd .` uses a \
+                 node's own copy at this path",
+            )),
+            submitted => return submitted,
         }
-        Err(refusal) if is_on_no_node(&refusal) => Err(refusal.with_hint(
-            "add --sync to send it and get the results back, or `--wd ...` to start in an empty one; `--wd .` uses a \
-             node's own copy at this path",
-        )),
-        submitted => submitted,
     }
+    spec.cwd_origin = None;
+    ".".clone_into(&mut spec.command[DIR_ARGUMENT]);
+    send(&spec).await
 }
 
 /// Prepares a task that enters the current directory itself. `dir` is its path as a text of an array, with escaped braces.

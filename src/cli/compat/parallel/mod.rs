@@ -132,6 +132,9 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
         let client = Arc::clone(&uploader);
         inputs = files::uploads::start(inputs, client, Arc::clone(&builder), shared, args.input.pipe, cleans_up);
     }
+    if args.input.pipe {
+        inputs = files::block_uploads::start(inputs, Arc::clone(&uploader));
+    }
     let plan =
         Plan { inputs, known_tasks, last_task, builder, specs, pace, cleans_up, uploader, shared_since, journal };
     let results = args.output.results.iter().map(Into::into);

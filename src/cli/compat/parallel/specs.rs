@@ -8,8 +8,9 @@ use std::time::{Duration, SystemTime};
 use flockwork_model::array::shell_line::PARALLEL_NUMBER_VARIABLE;
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork_model::crowding::GATE_VARIABLE;
+use flockwork_model::file::FileRef;
 use flockwork_model::notes::OptionNames;
-use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
+use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec};
 
 use super::environment::{Environment, may_hold_function, umask};
 use super::files::columns;
@@ -36,10 +37,10 @@ const ENDLESS_RETRIES: u32 = 1_000_000;
 const MAX_COPIED_BYTES: usize = 256 << 20;
 
 /// A larger block of `--pipe` is stored as a file. JSON takes up to six bytes for each byte in a spec.
-const MAX_BLOCK_BYTES_IN_SPEC: usize = 48 << 10;
+pub(super) const MAX_BLOCK_BYTES_IN_SPEC: usize = 48 << 10;
 
 /// The path of such a file in the directory of the attempt.
-pub(super) const BLOCK_FILE: &str = ".flockwork-block";
+const BLOCK_FILE: &str = ".flockwork-block";
 
 /// Runs its arguments, and ends when all processes that have inherited descriptor 7 from them have ended.
 ///
@@ -196,6 +197,10 @@ impl Specs {
         fingerprints.add_common((cwd, retries, timeout, names, self.template.sync));
     }
 
+    pub(super) fn has_shared_files(&self) -> bool {
+        !self.template.files_in.is_empty()
+    }
+
     /// Whether an option, the command or an exported function uses a variable with the slot.
     pub(super) fn uses_slot(&self, command: &[String]) -> bool {
         let mut texts = command.iter().chain(self.template.env.values());
@@ -271,13 +276,8 @@ impl Specs {
         spec
     }
 
-    /// Gives the only task of an array its standard input.
-    pub(super) async fn add_block(&self, client: &Client, spec: &mut Spec, block: Vec<u8>) -> Result<(), Failure> {
-        if block.len() <= MAX_BLOCK_BYTES_IN_SPEC {
-            spec.stdin = Some(Stdin(block));
-            return Ok(());
-        }
-        let file = client.store_bytes(block).await?;
+    /// Gives the only task of an array a stored file as its standard input.
+    pub(super) fn add_block(&self, spec: &mut Spec, file: FileRef) {
         spec.files_in.insert(BLOCK_FILE.to_owned(), file);
         // A job with files starts beside them. Programs such as `wc` treat a file differently, so they get a pipe.
         let mut dir = spec.cwd.take().unwrap_or_else(|| ".".to_owned());
@@ -290,7 +290,6 @@ impl Specs {
         let script = format!("exec <{BLOCK_FILE}; cd \"$1\" 2>/dev/null; shift; cat | \"$@\"");
         let start = [self.posix_shell.clone(), "-c".to_owned(), script, self.shell.clone()];
         spec.command.splice(..0, start.into_iter().chain([dir]));
-        Ok(())
     }
 }
 

@@ -5,11 +5,13 @@
 //! | find the paths of each task, here and in its directory | `paths` |
 //! | group the inputs of tasks that follow each other | `batch` |
 //! | store these groups in their order, while earlier tasks run | `uploads` |
+//! | store the blocks of `--pipe` before their turn | `block_uploads` |
 //! | name the files in the lines of an array | `columns` |
 //! | copy the files of each ended task | `returns` |
 //! | remove the tasks that have arrived, and let further inputs wait for their space | `cleanup`, `space` |
 
 mod batch;
+pub(super) mod block_uploads;
 pub(super) mod cleanup;
 pub(super) mod columns;
 pub(super) mod paths;

@@ -26,7 +26,7 @@ use crate::submit::input_files::leases::is_whole;
 use crate::submit::input_files::{SharedInputs, TaskInputs, Turn, Turns};
 
 /// How many pieces are on their way. With more, the first tasks start later. With fewer, the link idles while nodes sync.
-const SENT_PIECES: usize = 6;
+pub(super) const SENT_PIECES: usize = 6;
 
 /// How many batches are open. While some send their pieces, others are hashed or store their lists.
 const WINDOW_BATCHES: usize = 2 * SENT_PIECES;
@@ -246,7 +246,7 @@ async fn store_when_possible(
 }
 
 /// Starts work that may block. It stops when the result is dropped, and the program does not wait for it at its end.
-fn on_thread<T: Send + 'static>(
+pub(super) fn on_thread<T: Send + 'static>(
     work: impl AsyncFnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> BoxFuture<'static, Result<T, Failure>> {
     let (mut sender, receiver) = oneshot::channel();
