@@ -270,6 +270,14 @@ fn jobs_stay_on_the_nodes_that_have_their_large_input() {
     assert_eq!(used_nodes(&world).len(), 1);
 
     let mut world = cluster_of(options(1, 8));
+    for edit in 0..8 {
+        let project = FileRef { id: ObjectId(edit), ..input };
+        let job = world.submit(0, Spec { files_in: [("./".into(), project)].into(), ..work(100, 0) });
+        world.wait_for(job, JobState::Succeeded);
+    }
+    assert_eq!(used_nodes(&world).len(), 1, "the versions of a project share a node");
+
+    let mut world = cluster_of(options(1, 8));
     let job = world.submit(0, array(30, Some(3), work(1_000, 0)));
     world.wait_for(job, JobState::Succeeded);
     assert_eq!(used_nodes(&world).len(), 3, "the tasks of an array share one walk");

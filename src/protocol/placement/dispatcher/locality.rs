@@ -75,12 +75,14 @@ impl Dispatcher {
     /// Returns the node that all owners propose first for single jobs with the same large input.
     pub(super) fn node_of_large_input(&self, cx: &Context<'_>, job: ObjectId) -> Option<NodeId> {
         let record = cx.records.get(job).filter(|held| !held.summary.is_task())?.record();
-        let input = record.spec().files_in.values().max_by_key(|file| file.size)?;
+        let (name, input) = record.spec().files_in.iter().max_by_key(|(_, file)| file.size)?;
         // After a withdrawal, other owners probably propose that node at the same time.
         if input.size < LARGE_INPUT_BYTES || self.choices.withdrawals_of(job) > 0 {
             return None;
         }
-        cx.ring.walk_lazily(input.id).next()
+        // Each edit gives a project a new id, but the node with its last version has nearly all its files.
+        let key = if name == "./" { ObjectId(input.size.ilog2().into()) } else { input.id };
+        cx.ring.walk_lazily(key).next()
     }
 
     /// Returns the producer of a waiting job, if the job can probably start there now.
