@@ -10,7 +10,7 @@
 //! - New environments and caches are not searched. Those that came with the inputs are.
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::{self, Read, Write};
@@ -171,8 +171,8 @@ impl Snapshot {
 
     /// The inputs that are gone, also if a file has replaced a directory or the reverse. The paths of directories end with `/`.
     fn deleted_from(&self, now: &Outputs) -> Vec<String> {
-        let directories: BTreeSet<&String> = now.directories.iter().map(|(path, _)| path).collect();
-        let present: BTreeSet<&String> = now.paths().collect();
+        let directories: HashSet<&String> = now.directories.iter().map(|(path, _)| path).collect();
+        let present: HashSet<&String> = now.paths().collect();
         let is_gone = |path: &&String| {
             !present.contains(*path) || directories.contains(*path) != self.directories.contains(*path)
         };

@@ -340,9 +340,13 @@ fn find(
             if stop.is_cancelled() {
                 return Err(io::Error::other("the search was stopped"));
             }
-            let matching = automaton.matches(path.as_os_str().as_bytes());
-            matched.extend(matching.iter());
-            let matches = all_match || matching.matched_any();
+            let mut matches = all_match;
+            // The automaton costs more than the rest of the search, and can tell nothing new once each pattern has a match.
+            if !all_match || matched.len() < patterns.len() {
+                let matching = automaton.matches(path.as_os_str().as_bytes());
+                matched.extend(matching.iter());
+                matches |= matching.matched_any();
+            }
             if kind == FileType::Directory {
                 unread.extend(enters(&path).then_some((path, matches, links)));
             } else if kind == FileType::Symlink && stands_for_directory(&top, &path, view, patterns, automaton) {
