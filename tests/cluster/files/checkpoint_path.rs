@@ -6,6 +6,7 @@ use rustix::process::{Pid, Signal};
 
 use super::Desk;
 use crate::cluster::{Cluster, text};
+use crate::docker::{Docker, IMAGE};
 use crate::{eventually, seconds};
 
 /// A shell function that returns when the cluster has a checkpoint of this job.
@@ -233,6 +234,24 @@ async fn each_rank_gets_the_checkpoint_and_its_own_files() {
     let run = format!("{} --nodes 2 --retries 1 --out log --checkpoint state --wait -- sh job", submit(&desk, script));
     let logs = desk.shell(&format!("{run} >&2; flockwork fetch last >&2; cat log rank-1/log")).await;
     assert_eq!(logs.success(), "0\n0\n1\n1\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn container_resumes_with_its_files_and_without_an_open_version() {
+    let Some(docker) = Docker::start() else { return };
+    let cluster = Cluster::with(1, |_| format!("--docker {}", docker.host())).await;
+    let desk = Desk::at(&cluster);
+    let script = "echo row >>log; [ -e state ] && exit; printf 'one ' >state
+        exec 3>>state; sleep 5; echo two >&3; exec 3>&-; sleep 1000";
+    fs::write(desk.path("job"), script).unwrap();
+    let run = format!(
+        "flockwork submit --driver container --image {IMAGE} --sync --checkpoint state --stop-grace 1s -- sh job >&2
+        until flockwork job last | grep -q ^checkpoint; do sleep .2; done
+        flockwork cancel last >&2; flockwork wait last >&2 || true
+        flockwork retry last --resume --sync --wait >&2; cat state log"
+    );
+    assert_eq!(desk.shell(&run).await.success(), "one two\nrow\nrow\n");
 }
 
 #[tokio::test]
