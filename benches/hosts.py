@@ -75,6 +75,7 @@ class Hosts:
     daemons: list[subprocess.Popen[bytes]] = field(default_factory=list)
     # By host, a script that root runs in the process and the mount namespace of each new daemon.
     daemon_setup: dict[int, str] = field(default_factory=dict)
+    timeout_seconds: int = TIMEOUT_SECONDS
 
     @property
     def work_folder(self) -> Path:
@@ -89,7 +90,8 @@ class Hosts:
 
     def run(self, script: str, prefix: Sequence[str] = ()) -> str:
         """Runs a script in the user's folder: as the user, or else with `prefix`. Returns its output."""
-        command = [*(prefix or self.as_user(USER_HOST)), "timeout", "-vk5", str(TIMEOUT_SECONDS), "sh", "-ec", script]
+        timeout = ["timeout", "-vk5", str(self.timeout_seconds)]
+        command = [*(prefix or self.as_user(USER_HOST)), *timeout, "sh", "-ec", script]
         done = subprocess.run(command, cwd=self.work_folder, input="", capture_output=True, text=True, check=False)
         if done.returncode != 0:
             raise Failed(f"exit code {done.returncode} of `{script}`\n{done.stderr[-1000:]}")
