@@ -20,7 +20,7 @@ use rustix::fs::{AtFlags, CWD, IFlags, Timespec, Timestamps, UTIME_NOW};
 
 use super::placing::InputFile;
 use crate::reaping::directory_users::may_be_in_use;
-use flockwork_io::file_version::{FileVersion, is_in_memory};
+use flockwork_io::file_version::FileVersion;
 use flockwork_io::procfs::{self, ListedProcess};
 use flockwork_io::removal;
 use flockwork_model::file::DIRECTORY_MODE;
@@ -87,12 +87,12 @@ impl Traits {
 }
 
 impl Listing {
-    /// Returns `None` if the times of the files would not show each change. Blocks.
-    pub(super) fn new(own: &Path, entries: Entries) -> Option<Self> {
-        let dir = File::open(own).ok().filter(|dir| !is_in_memory(dir))?;
-        let found = dir.metadata().ok()?;
+    /// Blocks.
+    pub(super) fn new(own: &Path, entries: Entries) -> io::Result<Self> {
+        let dir = File::open(own)?;
+        let found = dir.metadata()?;
         let older_processes = Some(procfs::processes().collect());
-        Some(Self { entries, top: (found.ino(), found.mode()), traits: Traits::of(&dir).ok()?, older_processes })
+        Ok(Self { entries, top: (found.ino(), found.mode()), traits: Traits::of(&dir)?, older_processes })
     }
 
     /// Whether the listed directory is at this path. A job can replace it. Blocks.

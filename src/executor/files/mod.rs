@@ -46,6 +46,7 @@ use self::work_dirs::WorkDir;
 use super::context::Core;
 use super::launch::failure::{could_not_start, node_cannot_start};
 use super::pod::Pod;
+use flockwork_io::file_version::is_in_memory;
 use flockwork_io::removal;
 
 use super::supervision::pod_deadlines::Cause;
@@ -256,17 +257,19 @@ async fn list_inputs(
     if !needs_snapshot && entries.is_none() {
         return Ok(None);
     }
-    let contents = (spec.sync || entries.is_some()).then_some(contents);
+    let is_sync = spec.sync;
     let data = if spec.sync { BTreeSet::new() } else { inputs::data_names(spec).map(str::to_owned).collect() };
     let (dir, own) = (work_dir.path().to_owned(), work_dir.own());
     let list = move || {
-        let snapshot = changes::Snapshot::take(&own, data, contents.as_ref())?;
+        // In a tmpfs, the times of the files do not show each change.
+        let entries = entries.filter(|_| !std::fs::File::open(&own).is_ok_and(is_in_memory));
+        let snapshot = changes::Snapshot::take(&own, data, (is_sync || entries.is_some()).then_some(&contents))?;
         if needs_snapshot {
             snapshot.save(&dir)?;
         }
         let Some(mut entries) = entries else { return Ok(None) };
         entries.extend(snapshot.into_entries());
-        Ok(Listing::new(&own, entries).map(Box::new))
+        Ok(Listing::new(&own, entries).ok().map(Box::new))
     };
     access::with_rights_of(None, list).await
 }

@@ -72,9 +72,9 @@ async fn cluster_without_root(dir: &std::path::Path) -> Cluster {
     let program = dir.join("node");
     // The harness expects the node to report the process id of this script.
     let script = format!(
-        r#"#!/bin/sh
+        r#"#!/usr/bin/env bash
         case "$*" in *"--name node-1"*) export FLOCKWORK_CACHE_LIMIT=0;; esac
-        {unshare} {} "$@" | sed -u "s/\"pid\":[0-9]*/\"pid\":$$/""#,
+        exec {unshare} {} "$@" > >(exec sed -u "s/\"pid\":[0-9]*/\"pid\":$$/")"#,
         env!("CARGO_BIN_EXE_flockwork")
     );
     fs::write(&program, script).unwrap();
