@@ -226,7 +226,8 @@ impl<'a> Arrival<'a> {
     fn add_to_ledger(&self) {
         let tree = &self.list.contents.tree;
         let with_parents = |path: &'a str| path.match_indices('/').map(move |(at, _)| &path[..at]).chain([path]);
-        let new = tree.paths().flat_map(with_parents).filter(|path| !self.local.path.join(path).exists());
+        let paths: BTreeSet<&str> = tree.paths().flat_map(with_parents).collect();
+        let new = paths.into_iter().filter(|path| !self.local.path.join(path).exists());
         let is_new =
             |path: &str, file: &FileRef| self.list.originals.files.get(path).is_none_or(|sent| sent.id != file.id);
         let unfinished = tree.files.iter().filter(|(path, file)| !self.source.has_succeeded && is_new(path, file));
@@ -357,8 +358,8 @@ impl<'a> Arrival<'a> {
     /// The mode of the local file at `path`, with the bits that the job has changed. `None` for a new file.
     fn merged_mode(&self, name: &str, path: &str) -> Option<u32> {
         let FileList { contents, originals, .. } = self.list;
-        let local = self.local.path.join(path).symlink_metadata().ok().filter(|found| found.is_file())?.mode();
         let original = *originals.files.get(name)?;
+        let local = self.local.path.join(path).symlink_metadata().ok().filter(|found| found.is_file())?.mode();
         let mut sent = originals.modes.get(name).copied().unwrap_or_else(|| usual_mode(original));
         if self.spec.driver == Driver::Container {
             // The node has opened the file to all users of the container.
