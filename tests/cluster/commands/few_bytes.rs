@@ -5,6 +5,7 @@ use serde_json::json;
 
 use super::round_trips::reads_of;
 use crate::cluster::Cluster;
+use crate::files::Desk;
 use crate::harness::hosts::{Hosts, SEED};
 use crate::processes::long_sleep;
 
@@ -72,13 +73,14 @@ async fn tail_is_right_if_its_lines_are_longer_than_the_first_guess() {
 #[tokio::test]
 #[ignore = ".ci/run"]
 async fn followed_tail_has_all_output_of_a_later_attempt() {
+    let cluster = Cluster::of(1).await;
     let script = r#"flockwork submit --retries 1 -- sh -c '[ $FLOCKWORK_ATTEMPT = 1 ] || exec seq 200000
             seq 100000; while [ ! -e "$0" ]; do sleep 0.1; done; false' "$PWD/go" >&2
         until flockwork logs last --tail 1 | grep -qx 100000; do sleep 0.1; done
-        flockwork logs last -f --tail 1 | { read -r first; echo $first; touch go; cksum | cut -d' ' -f1; }
-        seq 200000 | cksum | cut -d' ' -f1"#;
-    let Some(numbers) = numbers_on_laptop(script).await else { return };
-    assert!(numbers[0] == 100_000 && numbers[1] == numbers[2], "{numbers:?}");
+        flockwork logs last -f --tail 1 | { read -r first; echo $first; touch go; cksum; }
+        seq 200000 | cksum"#;
+    let printed = Desk::at(&cluster).shell(script).await.success();
+    assert!(matches!(printed.lines().collect::<Vec<_>>()[..], ["100000", got, all] if got == all), "{printed}");
 }
 
 #[tokio::test]
@@ -112,11 +114,10 @@ async fn parallel_reads_short_outputs_without_a_request_for_each() {
 #[tokio::test]
 #[ignore = ".ci/run"]
 async fn blocks_that_are_submitted_together_keep_their_order_and_have_slots_of_their_own() {
-    let script = r#"seq 200000 | cksum | cut -d' ' -f1
-        seq 200000 | flockwork parallel -k -j4 --pipe --block 100k "mkdir $PWD/{%} && cat && rmdir $PWD/{%}" > copy
-        cksum < copy | cut -d' ' -f1"#;
-    let Some(numbers) = numbers_on_laptop(script).await else { return };
-    assert_eq!(numbers[0], numbers[1]);
+    let cluster = Cluster::of(1).await;
+    let script = "seq 200000 | flockwork parallel -k -j4 --pipe --block 100k 'mkdir {%} && cat && rmdir {%}' > copy
+        seq 200000 | cmp - copy";
+    Desk::at(&cluster).shell(script).await.success();
 }
 
 #[tokio::test]
