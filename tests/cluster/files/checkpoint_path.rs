@@ -315,3 +315,18 @@ async fn only_changed_pieces_travel_and_old_versions_go() {
     }
     assert!((40e6..70e6).contains(&sent), "{sent}");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn job_is_saved_while_its_temporary_files_come_and_go() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let python = "import itertools, os
+for number in itertools.count():
+    os.mknod(f'tmp-{number}')
+    if number >= 20: os.remove(f'tmp-{number - 20}')
+    if number == 20: open('state', 'w').write('saved')";
+    fs::write(desk.path("churn.py"), python).unwrap();
+    let id = desk.shell("flockwork submit --sync --checkpoint state -- python3 churn.py").await.success();
+    cluster.job_where(0, id.trim(), |job| job["checkpoint"].is_object() && job["state"] == "running").await;
+}

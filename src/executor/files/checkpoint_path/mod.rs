@@ -387,22 +387,30 @@ impl Saver<'_> {
         let is_second_try = self.state.spoiled.is_some();
         let mut pause = None;
         if is_second_try && may_pause && !self.state.has_ended {
-            self.finished_moment(&place).await?;
+            match self.finished_moment(&place).await {
+                Ok(_) | Err(Obstacle::Changing) => {}
+                Err(obstacle) => return Err(obstacle),
+            }
             let (mut processes, gate) = (processes_of(core, pod, self.key), Arc::clone(&core.gate).read_owned().await);
             let stops_heartbeat_timeout = pod.session.begin_wait();
             let begun = spawn_blocking(move || Pause::begin(&mut processes, gate)).await;
             pause = begun.ok().map(|pause| (pause, stops_heartbeat_timeout));
         }
-        let (moment, mut copy) = {
+        let copied = {
             let mut copying = Box::pin(self.copy_moment(&place));
             match timeout(MAX_PAUSE, &mut copying).await {
-                Ok(copied) => copied?,
+                Ok(copied) => copied,
                 Err(_) => {
                     pause = None;
-                    copying.await?
+                    copying.await
                 }
             }
         };
+        // If temporary files come and go all the time, even the listing needs the pause.
+        if !is_second_try && matches!(copied, Err(Obstacle::Changing)) {
+            self.state.spoiled = Some(LocalCopy::new(&place, Arc::clone(&self.state.files)).await?);
+        }
+        let (moment, mut copy) = copied?;
         let has_rested = pause.take().is_some_and(|(pause, _)| pause.is_complete) && !self.state.writers.is_incomplete;
         if !has_rested && !self.state.has_ended {
             match place.moment(pod).await {
