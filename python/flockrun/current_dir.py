@@ -128,6 +128,7 @@ def _names_in(directory: str) -> set[str] | None:
         return None
 
 
+@functools.cache  # an executor asks for each job
 def _read(file: str) -> bytes:
     try:
         return Path(file).read_bytes()

@@ -67,6 +67,7 @@ pub(crate) async fn wait_for_each(
     ids.iter().for_each(|id| watcher.watch(*id));
     let (mut progress, is_single) = (Progress::new(watcher.jobs_left()), ids.len() == 1);
     let mut shows_tasks = false;
+    let mut awaits_first_event = wanted == Wanted::Unsuccessful;
     if is_single {
         watcher.poll_timeout = ARRAY_POLL_TIMEOUT;
     } else if watcher.takes_turns() {
@@ -79,6 +80,11 @@ pub(crate) async fn wait_for_each(
         let (job, raw) = match watcher.next().await? {
             Update::Read(read) => *read,
             Update::Ended(id, state) => {
+                if awaits_first_event && ids.contains(&id) {
+                    // From here on, events report the successes. Polls in the order of the jobs would read each one too.
+                    awaits_first_event = false;
+                    watcher.poll_last_jobs_first();
+                }
                 if state == JobState::Succeeded && wanted == Wanted::Unsuccessful && watcher.forget(id) {
                     progress.count_next(state);
                 }

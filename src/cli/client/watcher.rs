@@ -133,6 +133,11 @@ impl<'a> Watcher<'a> {
         self.reads.queued = self.polls.queued.clone();
     }
 
+    /// Lets the jobs that were watched last have the next long polls.
+    pub(crate) fn poll_last_jobs_first(&mut self) {
+        self.polls.queued.make_contiguous().reverse();
+    }
+
     /// Runs `work`, and keeps the events that arrive meanwhile.
     pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
