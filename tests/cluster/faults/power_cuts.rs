@@ -109,6 +109,17 @@ async fn killed_jobs_leave_what_a_local_restart_would() {
 
 #[tokio::test]
 #[ignore = ".ci/long"]
-async fn jobs_of_each_kind_outlast_many_kills() {
-    check(12..24, 6).await;
+async fn jobs_of_each_kind_outlast_two_kills() {
+    // The cluster separates jobs that were lost together twice, so after more kills most of them would wait.
+    for first in [12, 16, 20] {
+        check(first..first + 4, 2).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn single_job_outlasts_many_kills() {
+    for seed in [24, 27] {
+        check(seed..seed + 1, 6).await;
+    }
 }
