@@ -59,6 +59,7 @@ class Program:
         self.before_change = before_change
         self.after_change = after_change
         self.changes = 0
+        self.is_writing = False
 
     def change(self, call, *arguments):
         """A random change may be impossible, such as the removal of a missing file. It then does nothing."""
@@ -71,10 +72,12 @@ class Program:
         return result
 
     def write(self, name, flags, *parts):
+        self.is_writing = True
         if (file := self.change(os.open, name, flags, 0o644)) is not None:
             for part in parts:
                 self.change(os.write, file, part)
             os.close(file)
+        self.is_writing = False
 
     def move_link(self, name, target):
         self.change(os.unlink, "new-link")
@@ -158,7 +161,9 @@ def run(seed, stop_file):
         os.close(file)
 
     trace(json.dumps(contents()))
-    Program(seed, lambda _: trace("."), lambda _: time.sleep(0.01)).run(lambda _: os.path.exists(stop_file))
+    # The node gives up a try that meets a half-written file, and then waits. So these moments are short.
+    program = Program(seed, lambda _: trace("."), lambda _: time.sleep(0.001 if program.is_writing else 0.02))
+    program.run(lambda _: os.path.exists(stop_file))
 
 
 def run_locally(seed, changes, cut):
