@@ -40,7 +40,12 @@ impl WorkDirPools {
     pub(crate) fn take(&self, spec: &Spec) -> Result<WorkDir, PodEnd> {
         let pool = self.pool_for(spec);
         // A directory with files of `files_out` may have to outlast this start of the node.
-        let taken = if spec.user.is_some() || spec.keeps_files() { pool.take_unique() } else { pool.take() };
+        // A program that resumes may still write to the path of an earlier attempt, so no other job must get that path.
+        let taken = if spec.user.is_some() || spec.keeps_files() || spec.checkpoint.is_some() {
+            pool.take_unique()
+        } else {
+            pool.take()
+        };
         taken.map_err(|error| {
             let dir = pool.dir().display();
             node_cannot_start(&format!("cannot create a work directory for the job in {dir}: {error}"))

@@ -17,6 +17,7 @@ use super::conclusion::Circumstances;
 use super::{background, storing};
 use crate::context::Core;
 use crate::drivers::foreign_files;
+use crate::files::checkpoint_path::earlier_dirs;
 use crate::files::outputs::SavedFiles;
 use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDir;
@@ -55,6 +56,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     let has_killed_work = end == PodEnd::Exited(Exit::Code(0))
         && pod.facts.killed_processes.get().is_some()
         && Box::pin(background::was_last_command_killed(&pod)).await;
+    let stray_files = earlier_dirs::find_loss(&pod).await;
     foreign_files::take_over_work_dir(&core, &pod, key).await;
     // With `files_out`, the user has chosen the files, and the others are scratch.
     let keeps_all_files = has_files && (spec.sync || !keeps_files) && pod.works_in_own_dir();
@@ -119,6 +121,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         }
         Err(reason) => known.lost_files = Some(reason),
     }
+    known.lost_result = known.lost_result.take().or(stray_files);
     let (end, notes) = known.conclude(end);
     left.notes = notes;
     if driver != Driver::Handler {
@@ -214,6 +217,9 @@ fn collect_artifacts(
     }
     let work_dir = pod.take_work_dir();
     if let Some(mut work_dir) = work_dir {
+        if pod.spec().checkpoint.is_some() {
+            earlier_dirs::unlink(&work_dir);
+        }
         match read_result(pod, &work_dir.result_file()) {
             Ok(Some(result)) => left.result = Some(Blob::new(result)),
             Ok(None) => {}
@@ -243,7 +249,12 @@ fn can_clear_later(pod: &Pod, work_dir: &WorkDir) -> bool {
     let may_have_many_files = spec.has_input_files() || spec.keeps_files();
     // After the report, the next job can get the OS user of this one, and may need the space of its files.
     let has_user_of_node = spec.driver == Driver::Process && pod.sandbox.os_user().is_none();
-    may_have_many_files && has_user_of_node && DiskSpace::at(work_dir.path()).bytes_missing_for_cache(0) == 0
+    // The next attempt of a job with `checkpoint` puts a link at this path.
+    let is_path_needed = spec.checkpoint.is_some();
+    may_have_many_files
+        && has_user_of_node
+        && !is_path_needed
+        && DiskSpace::at(work_dir.path()).bytes_missing_for_cache(0) == 0
 }
 
 /// Blocks.

@@ -125,6 +125,56 @@ async fn deleted_files_stay_deleted() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn saved_absolute_paths_lead_to_the_present_directory() {
+    let cluster = Cluster::of(2).await;
+    let desk = Desk::at(&cluster);
+    let script = r#"echo 'pwd -P >>state; for dir in $(cat state); do mkdir -p $dir/out; echo row >>$dir/out/log; done
+            [ $(wc -l <state) = 3 ]' >job
+        flockwork run --sync --retries 1 --backoff 0s --checkpoint state -- sh job || rm -r out state
+        flockwork retry last --resume --sync --wait >&2
+        wc -l <out/log; sort -u state | wc -l; for dir in $(cat state); do [ ! -e ${dir%%/_/*} ] || echo $dir; done"#;
+    assert_eq!(desk.shell(script).await.success(), "6\n3\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn earlier_directory_that_is_taken_fails_only_a_job_that_uses_it() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    for (state, take, error) in [
+        ("$PWD", "mkdir $old", Some("was written to the directory of an earlier attempt")),
+        ("$PWD", "ln -s $PWD $old", Some("which another attempt uses")),
+        (".", "mkdir $old; touch $old/left", None),
+        (".", "ln -s $PWD $old", None),
+    ] {
+        let job = format!("[ -e state ] && exec touch $(cat state)/result; pwd -P; echo {state} >state; exit 1");
+        let script = format!(
+            "old=$(flockwork run --out result --checkpoint state -- sh -c '{job}') || mkdir -p ${{old%/own}}; {take}
+            flockwork retry last --resume >&2
+            until flockwork job last | grep -E '^state +(succeeded|failed)|another attempt' >&2; do sleep .2; done
+            flockwork job last; flockwork cancel last >&2 || true; test ! -e result"
+        );
+        let found = desk.shell(&script).await.success();
+        assert!(found.contains(error.unwrap_or("succeeded")), "{take}: {found}");
+        assert_eq!(found.contains("succeeded"), error.is_none(), "{take}: {found}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn file_that_is_deleted_at_sigterm_stays_deleted() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "[ -e state ] && exec ls; trap 'rm target; exit 2' TERM
+        echo half >target; echo 1 >state; await_save; echo ready; sleep 100 & wait";
+    let submit = format!("{} --out target --checkpoint state -- sh job >&2", submit(&desk, script));
+    let stop = "until flockwork logs last | grep -q ready; do sleep .1; done; flockwork cancel last >&2; flockwork wait last >&2 || true";
+    let resumed = format!("{submit}; {stop}; flockwork retry last --resume --wait >&2; flockwork logs last");
+    assert_eq!(desk.shell(&resumed).await.success(), "job\nstate\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn empty_file_can_mark_the_moment() {
     let script = "echo row >>log; [ -e mark ] && exit; touch mark; await_save; kill -9 $$";
     assert_eq!(after_second_attempt("true", "mark", script, "cat log").await, "row\nrow\n");

@@ -85,6 +85,16 @@ impl Saver<'_> {
         }
     }
 
+    /// Whether a job that has ended at SIGTERM has deleted a file of the last save, as `make` does with a partial target.
+    async fn has_cleaned_up(&self, end: &PodEnd) -> bool {
+        let has_stopped_itself = self.pod.checkpoint_path.at_sigterm.get().is_some() && !self.was_killed(end);
+        let (Some(saved), Ok(place), true) = (&self.state.saved, self.place(), has_stopped_itself) else {
+            return false;
+        };
+        let now = place.moment(self.pod).await;
+        now.is_ok_and(|now| saved.kept.files.keys().any(|name| !now.kept.files.contains_key(name)))
+    }
+
     /// The error is [`Obstacle::Known`] if the last version does not count.
     async fn capture_last(&mut self, end: &PodEnd) -> Result<(), Obstacle> {
         let (pod, place) = (self.pod, self.place()?);
@@ -93,7 +103,8 @@ impl Saver<'_> {
         let has_requeued = pod.session.has_requeued.get().is_some();
         let goes_on = has_requeued || has_exited_well && pod.spec().restart;
         let is_saved = Some(&version) == self.saved();
-        if is_saved && !goes_on && (has_exited_well || !self.state.lacks_companions) {
+        let is_behind = !has_exited_well && self.state.lacks_companions;
+        if is_saved && !goes_on && !is_behind && !self.has_cleaned_up(end).await {
             return Ok(());
         }
         // A short job returns the path with its other files, and has no older checkpoint that `fetch` could give.

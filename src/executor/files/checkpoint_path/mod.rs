@@ -6,6 +6,7 @@
 //! - After the end of the job, [`last_version`] decides about the last version.
 
 mod copy;
+pub(crate) mod earlier_dirs;
 mod last_version;
 mod listing;
 mod restore;
@@ -14,6 +15,7 @@ mod writers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -25,18 +27,20 @@ use self::copy::{LocalCopy, StoredFiles};
 use self::listing::{Entry, Moment, Place, Version};
 use self::writers::{FileKey, Pause, Writers, key_of};
 use super::FileStore;
-use super::outputs::{Collected, NotStored};
+use super::access::with_rights_of;
+use super::outputs::{Collected, NotStored, USUAL_MODE};
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::pod::Pod;
 use crate::reaping::pod_marker::PodMarker;
 use crate::reaping::pod_processes::{PodProcesses, SEARCH_TIMEOUT};
 use flockwork_io::clock;
-use flockwork_model::file::FileRef;
+use flockwork_model::file::{FileRef, RESULT_FILE};
 use flockwork_model::id::AttemptKey;
 use flockwork_model::notes::NoteKind;
 use flockwork_model::pod::{PodEnd, PodEvent};
 use flockwork_model::report::StoredCheckpoint;
+use flockwork_model::spec::Driver;
 use flockwork_model::stored::{Purpose, Save};
 use flockwork_model::tunnel::FilesFor;
 
@@ -103,6 +107,8 @@ pub(crate) struct CheckpointPath {
     exited: CancellationToken,
     /// What the node's SIGTERM has hit, and when, in nanoseconds since 1970.
     at_sigterm: OnceLock<(Writers, i64)>,
+    /// A file that was written to the directory of an earlier attempt.
+    stray_file: OnceLock<PathBuf>,
 }
 
 impl CheckpointPath {
@@ -489,6 +495,9 @@ impl Saver<'_> {
         files: &mut StoredFiles,
     ) -> Result<(StoredCheckpoint, Option<(FileRef, Save)>), NotStored> {
         let (pod, key) = (self.pod, self.key);
+        if let Some(loss) = earlier_dirs::find_loss(pod).await {
+            return Err(NotStored::lasting(loss));
+        }
         // A node of version 0.8.0 restores only the path, so it needs this directory for as long as the job.
         let save = pod.session.saves.next_files(key.claim);
         let store = self.core.files.get().and_then(|store| store.for_purpose(Purpose::Save(save), Arc::default()));
@@ -509,6 +518,14 @@ impl Saver<'_> {
             }
             if let Some(note) = all.notes.iter().find(|note| note.kind == NoteKind::StaleFiles) {
                 return Err(NotStored::lasting(note));
+            }
+            if let (Some(dir), Driver::Process, true) =
+                (pod.work_dir_path(), pod.spec().driver, pod.spec().keeps_files())
+            {
+                let list = with_rights_of(None, move || Ok(earlier_dirs::list_with(dir))).await;
+                let list = store.store(Box::new(io::Cursor::new(list.map_err(NotStored::lasting)?))).await?;
+                // A save has no result, and version 0.8.0 refuses a directory with a reserved name that it does not know.
+                all.contents.tree.add_file(RESULT_FILE.to_owned(), list, USUAL_MODE);
             }
             if all.contents.tree.entries() == 0 && moment.kept.deleted.is_empty() {
                 return Ok((root, None));

@@ -10,18 +10,20 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use super::earlier_dirs::{self, LIST_NAME};
 use super::listing::Place;
 use crate::context::Core;
 use crate::files::access::with_rights_of;
 use crate::files::work_dirs::{CHECKPOINT_NAME, WorkDir};
-use crate::launch::failure::could_not_start;
+use crate::launch::failure::{could_not_start, node_cannot_start};
 use crate::pod::Pod;
 use flockwork_io::databases::{JOURNAL_ENDINGS, is_sqlite};
 use flockwork_io::removal;
-use flockwork_model::file::{DELETED_FILE, FileRef, check_path};
+use flockwork_model::file::{DELETED_FILE, FileRef, RESULT_FILE, check_path};
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::RequestError;
+use flockwork_model::spec::Driver;
 
 /// Returns the stored files that the attempt needs, with their names in `exchange`. Those of directories end with `/`.
 pub(in crate::files) async fn parts_to_fetch(
@@ -35,6 +37,9 @@ pub(in crate::files) async fn parts_to_fetch(
             let saved = cluster.read_tree(*directory).await?;
             parts.push((*directory, format!("saved-{number}/")));
             parts.extend(saved.tree.files.get(DELETED_FILE).map(|list| (*list, format!("deleted-{number}"))));
+            if number == 0 && start.submission.spec.driver == Driver::Process {
+                parts.extend(saved.tree.files.get(RESULT_FILE).map(|list| (*list, LIST_NAME.to_owned())));
+            }
             let is_link = saved.tree.attributes.links.keys().any(|link| Path::new(path).starts_with(link));
             has_path = is_link || saved.tree.files.get(path) == Some(&checkpoint.content);
             if checkpoint.is_directory && !is_link && start.saved_files.len() == 1 {
@@ -58,6 +63,8 @@ pub(in crate::files) async fn restore(pod: &Pod, start: &PodStart, work_dir: &Wo
     let Some(path) = pod.spec().checkpoint.clone() else { return Ok(()) };
     let (exchange, own, count) = (work_dir.exchange(), work_dir.own(), start.saved_files.len());
     let (rank, ranks) = start.rank.as_ref().map_or((0, 1), |rank| (rank.number, rank.hosts.len()));
+    let has_user_of_node = pod.spec().user.is_none() || !rustix::process::geteuid().is_root();
+    let top = work_dir.path().to_owned();
     let restore = move || {
         // An input at the path must not mix with the checkpoint.
         if let Some(input) = without_links(&own, &path) {
@@ -78,10 +85,16 @@ pub(in crate::files) async fn restore(pod: &Pod, start: &PodStart, work_dir: &Wo
         if fetched.exists() {
             replace_path(&fetched, &own, &path)?;
         }
-        removal::Removal::unlimited().empty(&exchange)
+        // The time of this file is the beginning of the attempt.
+        if exchange.join(LIST_NAME).exists() {
+            fs::write(top.join(LIST_NAME), fs::read(exchange.join(LIST_NAME))?)?;
+        }
+        removal::Removal::unlimited().empty(&exchange)?;
+        Ok(if has_user_of_node { earlier_dirs::link(&top, &own, &path) } else { Ok(()) })
     };
     let restored = with_rights_of(None, restore).await;
-    restored.map_err(|error| could_not_start(126, format!("the checkpoint cannot be put into its place: {error}")))
+    let failed = |error| could_not_start(126, format!("the checkpoint cannot be put into its place: {error}"));
+    restored.map_err(failed)?.map_err(|why| node_cannot_start(&why))
 }
 
 /// The version with which a pod starts needs no save: the next attempt gets the same checkpoint or input.
