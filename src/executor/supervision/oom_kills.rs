@@ -26,6 +26,7 @@ use super::usage::{FIRST_SAMPLE, LargeProcess, MIN_LARGE_BYTES};
 use crate::context::Core;
 use crate::drivers::workers;
 use crate::pod::Pod;
+use crate::reaping::pod_processes::ProcessOrigins;
 use flockwork_io::machine::{Machine, MemoryKills};
 use flockwork_io::procfs::Status;
 use flockwork_model::attempt::Exit;
@@ -59,6 +60,7 @@ pub(crate) struct MemoryWatch {
     /// One running pod watches for all, so an idle node does nothing.
     turn: tokio::sync::Mutex<()>,
     pub(super) memory_has_fallen: Notify,
+    pub(super) origins: Mutex<ProcessOrigins>,
 }
 
 #[derive(Debug, Default)]
@@ -101,6 +103,7 @@ impl MemoryWatch {
             latest: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             memory_has_fallen: Notify::new(),
+            origins: Mutex::default(),
         }
     }
 

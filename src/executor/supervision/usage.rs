@@ -8,6 +8,7 @@
 //! - The peak of a control group is of no use, because it includes the cache of all files that the pod has read or written.
 //! - The same samples give the present use of every pod that is a process (`activity`), and its large processes (`oom_kills`).
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use super::activity::MIN_PERIOD;
 use super::oom_kills;
 use crate::context::Core;
 use crate::pod::Pod;
+use crate::reaping::pod_marker::PodMarker;
 use flockwork_io::procfs::{self, Stat, Status};
 use flockwork_model::attempt::Usage;
 
@@ -69,7 +71,7 @@ impl LimitHits {
 }
 
 impl MemorySamples {
-    /// Samples the process `leader` and its descendants. Returns only if the pod hangs after an OOM kill.
+    /// Samples the process `leader`, its descendants, and the pod's detached processes. Returns only if it hangs after an OOM kill.
     pub(crate) async fn keep_sampling(&self, core: &Arc<Core>, pod: &Arc<Pod>, leader: Pid) {
         pod.session.kills.get_or_init(|| oom_kills::KillProbe(Arc::downgrade(core), Arc::downgrade(pod)));
         let mut watching = std::pin::pin!(oom_kills::keep_watching(core));
@@ -86,7 +88,9 @@ impl MemorySamples {
             let with_cpu = recorded_at.elapsed() >= MIN_PERIOD;
             let (core, sampled) = (Arc::clone(core), Arc::clone(pod));
             let sampling = tokio::task::spawn_blocking(move || {
-                let tree = use_of_tree(leader, with_cpu);
+                let marker = PodMarker { origin: core.origin.clone(), key: sampled.session.key };
+                let members = core.cgroups.oom_kills.origins.lock().find(leader, &marker);
+                let tree = use_of_tree(leader, members, with_cpu);
                 sampled.supervised.samples.add(&core, &sampled, &tree);
                 tree
             });
@@ -167,11 +171,12 @@ pub(super) fn process_tree(leader: Pid, mut left: usize) -> impl Iterator<Item =
     })
 }
 
-/// Samples a process and its descendants. Blocks.
-fn use_of_tree(leader: Pid, with_cpu: bool) -> TreeUse {
+/// Samples a process, its descendants, and the `members` of its pod, which may have lost their parents. Blocks.
+fn use_of_tree(leader: Pid, members: Vec<Pid>, with_cpu: bool) -> TreeUse {
     let (mut private, mut shared, mut single_peak, mut ticks) = (0, 0, 0, 0);
     let mut large = Vec::new();
-    for (process, _) in process_tree(leader, MAX_SAMPLED) {
+    let tree = process_tree(leader, MAX_SAMPLED).map(|(process, _)| process);
+    for process in tree.chain(members.into_iter().take(MAX_SAMPLED)).collect::<HashSet<_>>() {
         let Some(status) = Status::of(process) else { continue };
         let bytes = |label| size_in(&status, label).unwrap_or(0);
         private += bytes("RssAnon:");

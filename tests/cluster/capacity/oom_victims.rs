@@ -66,6 +66,21 @@ async fn victim_fails_and_saves_nothing_while_its_neighbour_succeeds() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn kill_of_a_detached_process_fails_its_job() {
+    let Some(machine) = SmallMachine::new() else { return skip(NEEDS_CGROUP) };
+    let (mut cluster, _dir) = machine.node("").await;
+    // The first keeps only the job's process group, and the second only its marker.
+    for detach in ["env -u FLOCKWORK_POD nohup", "setsid"] {
+        let start = format!("{detach} perl -e 'sleep 1; $x = 1; $x x= 900e6' >/dev/null 2>&1 & echo $!");
+        let script = format!("p=$({start}); while grep -qs ^VmRSS /proc/$p/status; do sleep .1; done");
+        let victim = cluster.flockwork(&[0], &["run", "--lost-limit", "0", "--", "sh", "-c", &script]).await;
+        assert!(victim.code == Some(137) && victim.err.contains("out of memory"), "{detach}: {victim:?}");
+    }
+    cluster.leave(0).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn victim_of_its_own_limit_is_not_reused() {
     let cluster = Cluster::of(1).await;
     if !enforces_limits(&cluster).await {
