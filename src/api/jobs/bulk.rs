@@ -230,13 +230,11 @@ pub(crate) async fn retry(
     if resume {
         super::resuming::resume(&app, works, &mut drafts, &with_new_input, flow).await?;
     }
-    if project.is_some() {
-        for outcome in &mut drafts {
-            if let Ok(draft) = outcome
-                && let Err(error) = Box::pin(super::resuming::refuse_state_of_other_task(&app, works, draft)).await
-            {
-                *outcome = Err(error);
-            }
+    for outcome in &mut drafts {
+        if let Ok(draft) = outcome
+            && let Err(error) = Box::pin(super::resuming::refuse_changed_state(&app, works, draft)).await
+        {
+            *outcome = Err(error);
         }
     }
     let mut turns = RetryTurns::new(&app);

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use flockwork_executor::FileStore;
-use flockwork_model::file::{TOP, Tree};
+use flockwork_model::array::fill_text;
+use flockwork_model::file::{TOP, Tree, plain_path};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
@@ -130,42 +131,53 @@ async fn refuse_newer_checkpoint(app: &App, arrays: &Arrays, old: &Job, row: &Ro
         )))
 }
 
-/// Refuses a new project in which the checkpoint path of all tasks has changed, because one of them may have returned it.
-pub(super) async fn refuse_state_of_other_task(app: &App, works: &Works<'_>, draft: &JobDraft) -> Result<(), ApiError> {
+/// Refuses a project with a changed checkpoint path, for a job or task that does not resume.
+///
+/// An earlier run has probably returned that state. It may belong to another task, or may have been refused as a checkpoint.
+pub(super) async fn refuse_changed_state(app: &App, works: &Works<'_>, draft: &JobDraft) -> Result<(), ApiError> {
     let spec = &draft.spec;
     let (Some(path), Some(old)) = (&spec.checkpoint, draft.retry_of) else { return Ok(()) };
-    let runs = spec.array.as_ref().map(|array| array.numbers()).transpose()?.map_or(1, |numbers| numbers.len());
-    // The checkpoint of a resumed task replaces the path.
-    if spec.resume.len() == runs {
+    let mut paths = BTreeSet::new();
+    if let Some(array) = &spec.array {
+        let resumed: BTreeSet<u32> = spec.resume.iter().filter_map(|work| work.task).collect();
+        for (number, input) in array.tasks()?.into_iter().filter(|(number, _)| !resumed.contains(number)) {
+            paths.insert(plain_path(&fill_text(path, &input, &number.to_string())));
+        }
+    } else if spec.resume.is_empty() {
+        paths.insert(path.clone());
+    }
+    paths.retain(|path| !spec.files_in.contains_key(path));
+    if paths.is_empty() {
         return Ok(());
     }
+    // A resumed job has never used the state in its project, because its checkpoint has replaced it.
     let mut job = app.job(old.into()).await?.record;
-    let sent = part_of_project(app, spec, path).await?;
-    if sent.is_none() || sent == part_of_project(app, job.spec(), path).await? {
-        return Ok(());
-    }
-    // Only the array shows whether the path had a placeholder.
-    while job.kind() != Kind::Array {
-        let Some(source) = job.submission.task_of.map(|task| task.array).or(job.submission.retry_of) else {
-            return Ok(());
-        };
-        let Some(source) = works.stored(source).await? else { return Ok(()) };
+    while !job.spec().resume.is_empty()
+        && let Some(source) = job.submission.task_of.map(|task| task.array).or(job.submission.retry_of)
+        && let Some(source) = works.stored(source).await?
+    {
         job = source;
     }
-    if job.spec().checkpoint != spec.checkpoint {
+    let project = format!("{TOP}/");
+    if spec.files_in.get(&project) == job.spec().files_in.get(&project) {
         return Ok(());
     }
-    Err(ApiError::conflict(format!(
-        "`{path}` may be the state of another task, because all tasks have this checkpoint path"
-    ))
-    .with_field("project")
-    .with_hint(format!("move `{path}` out of the directory, or add `--in {path}` if each task shall start from it")))
+    let (sent, before) = (project_of(app, spec).await?, project_of(app, job.spec()).await?);
+    let has_changed = |path: &&String| sent.select(path).is_some_and(|part| Some(part) != before.select(path));
+    let Some(path) = paths.iter().find(has_changed) else { return Ok(()) };
+    let hint = format!(
+        "to start from the beginning, move `{path}` out of the directory, with the other files that the job has returned, \
+         and send the directory again. Or add `--resume` to continue from the checkpoint, or `--in {path}` to start from your copy"
+    );
+    let message =
+        format!("the checkpoint path `{path}` has changed, so it may have the state of an earlier run or another task");
+    Err(ApiError::conflict(message).with_field("project").with_hint(hint))
 }
 
-async fn part_of_project(app: &App, spec: &Spec, path: &str) -> Result<Option<Tree>, ApiError> {
-    let Some(project) = spec.files_in.get(&format!("{TOP}/")) else { return Ok(None) };
+async fn project_of(app: &App, spec: &Spec) -> Result<Tree, ApiError> {
+    let Some(project) = spec.files_in.get(&format!("{TOP}/")) else { return Ok(Tree::default()) };
     let contents = app.answer(app.files().contents(*project)).await?;
-    Ok(contents.and_then(|contents| contents.tree.select(path)))
+    Ok(contents.map(|contents| contents.tree.clone()).unwrap_or_default())
 }
 
 async fn read_arrays(app: &App, rows: &[Row]) -> Result<Arrays, ApiError> {

@@ -148,6 +148,7 @@ pub(crate) async fn retry(
     let key = key_of(&headers)?;
     let works = Works::new(&app);
     let mut draft = retry_draft(&app, &works, prefix, |_| key).await?;
+    Box::pin(super::resuming::refuse_changed_state(&app, &works, &draft)).await?;
     drop_ended(&works, &mut draft.spec, &BTreeSet::new()).await?;
     let mut turns = RetryTurns::new(&app);
     Box::pin(turns.enqueue(&works, &mut draft)).await?;

@@ -70,6 +70,32 @@ async fn task_never_gets_the_returned_state_of_another_task() {
     let on_purpose = "flockwork retry last --sync --in state --wait >&2; cat result-2";
     assert_eq!(failed_sweep("state").await.shell(on_purpose).await.success(), "task 1\n");
 
-    let own = "echo mine >state-2; flockwork retry last.2 --sync --wait >&2; cat result-2";
-    assert_eq!(failed_sweep("state-{}").await.shell(own).await.success(), "mine\n");
+    let desk = failed_sweep("state-{}").await;
+    let refused = desk.shell("echo mine >state-2; flockwork retry last --sync").await;
+    assert!(refused.code != Some(0) && refused.err.contains("move `state-2` out"), "{refused:?}");
+    let own = "flockwork retry last.2 --sync --in state-2 --wait >&2; cat result-2";
+    assert_eq!(desk.shell(own).await.success(), "mine\n");
+    assert_eq!(failed_sweep("state-{}").await.shell(result).await.success(), "task 2\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn retry_starts_from_a_returned_state_only_on_request() {
+    let cluster = Cluster::of(1).await;
+    for (choice, steps, is_from_beginning) in [
+        ("rm state; flockwork retry last", "step\n", true),
+        ("flockwork retry last --in state", "step\nstep\n", false),
+        ("flockwork retry last --resume", "step\nstep\n", false),
+    ] {
+        let desk = Desk::at(&cluster);
+        let run = "flockwork run --sync --checkpoint state -- sh -c 'echo step >>state; test -e fixed' || touch fixed";
+        let refused = desk.shell(&format!("{run}; flockwork retry last --sync --wait")).await;
+        assert!(refused.code != Some(0) && refused.err.contains("move `state` out"), "{refused:?}");
+        let retried = desk.shell(&format!("{choice} --sync --wait >&2; cat state")).await;
+        assert_eq!(retried.err.contains("from the beginning"), is_from_beginning, "{retried:?}");
+        assert_eq!(retried.success(), steps, "{choice}");
+        // The resumed job has the returned state among its inputs.
+        let again = desk.shell("flockwork retry last").await;
+        assert_eq!(again.err.contains("move `state` out"), choice.ends_with("--resume"), "{choice}: {again:?}");
+    }
 }

@@ -76,7 +76,8 @@ impl RetryInputs {
         }
         let kept = old.iter().flat_map(input_names).filter(|name| !replaced.contains(&plain_path(name)));
         let mut remarks: Vec<String> = remark_of_old_files(kind, &kept.collect()).into_iter().collect();
-        if body["resume"] != true && has_checkpoint(client, old).await {
+        let gets_state = old.iter().filter_map(|job| job.spec.checkpoint.as_ref()).any(|path| replaced.contains(path));
+        if body["resume"] != true && !gets_state && has_checkpoint(client, old).await {
             remarks
                 .push("the retry starts from the beginning: `retry --resume` continues from the checkpoint".to_owned());
         }
