@@ -32,6 +32,36 @@ async fn database_is_not_replaced_beside_a_foreign_journal() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn returned_journal_goes_with_its_database_unless_it_is_in_use() {
+    const JOB: &str = r#"
+import os, sqlite3
+db = sqlite3.connect("db", isolation_level=None)
+db.executescript("pragma journal_mode=wal; create table if not exists r(i); insert into r values(1)")
+if db.execute("select count(*) from r").fetchone() == (1,):
+    os._exit(1)
+db.close()"#;
+    const COUNT: &str =
+        r#"python3 -c 'import sqlite3; print(*sqlite3.connect("db").execute("select count(*) from r"))'"#;
+    let cluster = Cluster::of(1).await;
+    for (before, option, is_conflict) in
+        [(":", "--sync", false), (":", "", false), ("exec 3<db", "--sync", true), ("echo mine >>db-wal", "", true)]
+    {
+        let desk = Desk::at(&cluster);
+        fs::write(desk.path("job"), JOB).unwrap();
+        desk.shell("flockwork run --sync --checkpoint db -- python3 job || test -s db-wal").await.success();
+        let run = desk.shell(&format!("{before}; flockwork retry last --resume {option} --wait")).await;
+        let seen = (run.code, desk.path("db-wal").exists());
+        assert_eq!(seen, (Some(is_conflict.into()), is_conflict), "{before} {option}: {run:?}");
+        assert_eq!(
+            desk.shell(COUNT).await.success(),
+            if is_conflict { "(1,)\n" } else { "(2,)\n" },
+            "{before} {option}"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn file_that_is_open_for_writing_stays() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

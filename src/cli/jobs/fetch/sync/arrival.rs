@@ -214,12 +214,29 @@ impl<'a> Arrival<'a> {
             })
         };
         // Most new files are no journal, and need no look at the disk.
-        let has_partners = |name: &str, partners: &[String]| partners.len() == 1 || originals.files.contains_key(name);
+        let has_partners = |name: &str, partners: &[String]| {
+            let came_from_job = |partner: &String| self.local.ledger.has(&Fact::CameFromJob(partner));
+            partners.len() == 1 || originals.files.contains_key(name) || partners.iter().any(came_from_job)
+        };
         let is_misfit = |name: &&str| {
             let partners = partners_of(name);
-            has_partners(name, &partners) && partners.iter().any(stays_different)
+            has_partners(name, &partners)
+                && partners.iter().any(|partner| !self.is_spent_journal(partner, name) && stays_different(partner))
         };
         contents.tree.files.keys().map(String::as_str).filter(is_misfit).collect()
+    }
+
+    /// Whether an earlier job has returned this `journal`, the job has left `database` without it, and nothing here uses them.
+    fn is_spent_journal(&self, journal: &str, database: &str) -> bool {
+        let SyncedDir { path: dir, ledger, trash, takes_all, .. } = self.local;
+        let is_returned = journal.starts_with(database) && ledger.has(&Fact::CameFromJob(journal));
+        if !is_returned || !takes_all || self.list.left(journal).is_some() {
+            return false;
+        }
+        let Ok(Some(Entry::File(content))) = Entry::at(&dir.join(journal)) else { return false };
+        let is_unchanged =
+            self.list.sent(journal) == Some(Entry::File(content)) || ledger.has(&self.unfinished(journal, content));
+        is_unchanged && ![database, journal].iter().any(|name| trash.open_files.has(&dir.join(name)))
     }
 
     /// Comes before the first write, because another command may list the directory at any time.
@@ -292,6 +309,12 @@ impl<'a> Arrival<'a> {
         let _lock = self.local.ledger.lock();
         match self.verdict(name)? {
             Verdict::Write(path) => {
+                // The journal goes first, because it must never lie beside the new database.
+                for journal in
+                    partners_of(name).iter().filter(|journal| path == name && self.is_spent_journal(journal, name))
+                {
+                    self.local.trash.take(&self.local.path, self.source, journal)?;
+                }
                 self.destination.complete_at(partial, Path::new(&path), self.merged_mode(name, &path))?;
                 if self.has_gap.get() {
                     return self.touch(name, path);

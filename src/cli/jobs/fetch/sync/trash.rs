@@ -36,7 +36,7 @@ const KEEP_TIME: Duration = Duration::from_hours(7 * 24);
 #[derive(Debug)]
 pub(super) struct Trash {
     dir: PathBuf,
-    open_files: OpenFiles,
+    pub(super) open_files: OpenFiles,
     moved: Mutex<BTreeSet<String>>,
 }
 
@@ -56,7 +56,7 @@ impl Trash {
         Self { dir, open_files: OpenFiles::with_readers(), moved: Mutex::default() }
     }
 
-    fn take(&self, top: &Path, source: &Source, name: &str) -> io::Result<()> {
+    pub(super) fn take(&self, top: &Path, source: &Source, name: &str) -> io::Result<()> {
         // The file may come from a directory that only its owner can enter.
         let of_job = format!("{TRASH}/{}", source.short_id);
         let modes = BTreeMap::from([(of_job.clone(), 0o700)]);
