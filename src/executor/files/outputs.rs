@@ -308,6 +308,7 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
         None => None,
     };
     let of_project = project_matches(pod);
+    let own_uid = Opener::new(pod, &dir).own_uid;
     let find = move || {
         let mut found = find_with_fallback(&dir, tmp, &view, &patterns, &stop)?;
         let is_untouched = |(path, stamp): &(String, Stamp)| {
@@ -318,6 +319,9 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
         found[0].1.remove_untouched(&old, &patterns)?;
         if let Some(snapshot) = snapshot {
             snapshot.find_changes(&dir, &view, &mut found[0].1, &stop)?;
+            if let Some(uid) = own_uid {
+                found[0].1.leave_out_foreign(&dir, uid);
+            }
         }
         Ok(found)
     };

@@ -140,6 +140,13 @@ impl Outputs {
         Ok(())
     }
 
+    /// Leaves out the files below `dir` that do not belong to the job's user, such as a renamed file of `data`. Blocks.
+    pub(super) fn leave_out_foreign(&mut self, dir: &Path, uid: u32) {
+        let is_foreign = |path: &str| rustix::fs::stat(dir.join(path)).is_ok_and(|found| found.st_uid != uid);
+        let foreign = self.files.extract_if(.., |(path, _)| is_foreign(path));
+        self.left_out.extend(foreign.map(|(path, _)| LeftOut::new(path, "a file of another user: copy it instead")));
+    }
+
     /// Names the matches that cannot be kept.
     pub(super) fn note_of_left_out(&self) -> Option<Note> {
         let list = listed(self.left_out.iter().map(LeftOut::to_string), self.left_out.len())?;

@@ -203,6 +203,22 @@ async fn renames_and_deletions_among_data_return() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn data_that_an_isolated_job_has_renamed_keeps_its_old_name() {
+    if !rustix::process::geteuid().is_root() {
+        return crate::skip::skip("only root can isolate jobs");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = node_without_mounts(&dir).await;
+    let desk = Desk::at(&cluster);
+    let run = "flockwork run --sync --user isolated --data table --";
+    desk.shell(&format!("echo 1 >table; {run} cp table copy; test -e copy")).await.success();
+    let renamed = desk.shell(&format!("{run} mv table moved")).await;
+    assert!(renamed.code != Some(0) && renamed.err.contains("`moved` (a file of another user"), "{renamed:?}");
+    assert_eq!(fs::read_to_string(desk.path("table")).unwrap(), "1\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn files_of_a_worker_outlast_a_crash_and_the_cache_limit() {
     let mut cluster = Cluster::with(1, |_| "--cache-limit 1MiB".to_owned()).await;
     let worker = r#"head -c 2M /dev/urandom >model; touch "${FLOCKWORK_RESULT_FILE%/*}/has-written"
