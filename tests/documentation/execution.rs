@@ -361,12 +361,15 @@ impl Session {
     fn prepare(&self, text: &str) -> Result<String, String> {
         let text = self.with_real_values(text);
         if text.starts_with("kill -9 ") {
-            // The page kills the node that runs the newest job, after other nodes have received the job's output.
+            // The page kills the node that runs the newest job, after other nodes have received its output and checkpoint.
             let node = self.run_until("flockwork job last --output json", |_, output| {
                 let job: Value = serde_json::from_str(output).map_err(|error| error.to_string())?;
                 let attempt = job["attempts"].as_array().and_then(|attempts| attempts.last());
                 let attempt = attempt.filter(|attempt| attempt["stdout_bytes"].is_u64());
                 let attempt = attempt.ok_or("the output of the job is on no other node")?;
+                if job["spec"]["checkpoint"].is_string() && job["checkpoint"].is_null() {
+                    return Err("the job has no checkpoint yet".to_owned());
+                }
                 Ok(attempt["node_name"].as_str().unwrap().to_owned())
             })?;
             return self.kill_command(&node);
