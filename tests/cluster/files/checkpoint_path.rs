@@ -145,6 +145,7 @@ async fn earlier_directory_that_is_taken_fails_only_a_job_that_uses_it() {
         ("$PWD", "mkdir $old", Some("was written to the directory of an earlier attempt")),
         ("$PWD", "ln -s $PWD $old", Some("which another attempt uses")),
         (".", "mkdir $old; touch $old/left", None),
+        (".", "mkdir $old; touch -d tomorrow $old/written-by-the-earlier-attempt", None),
         (".", "ln -s $PWD $old", None),
     ] {
         let job = format!("[ -e state ] && exec touch $(cat state)/result; pwd -P; echo {state} >state; exit 1");

@@ -1,7 +1,8 @@
 //! Makes the directories of earlier attempts links to the present one, because programs save absolute paths in their state.
 //!
 //! - Each save lists the directories, separated by NUL. The list stays in the work directory, so it outlasts a restart.
-//! - A directory can still exist, as when two nodes share a disk. The attempt then fails if files appear there.
+//! - A directory can still exist, as when two nodes share a disk. The attempt then fails if its checkpoint names that
+//!   directory, and files appear there.
 //! - A job of another user gets no links, and may not write to those places itself. A container has a fixed path.
 
 use std::fs::{self, DirBuilder, File};
@@ -33,12 +34,17 @@ pub(super) fn link(work_dir: &Path, own: &Path, path: &str) -> Result<(), String
     for dir in listed_in(work_dir) {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(dir.parent().unwrap_or(&dir));
         let is_taken = made.and_then(|()| symlink(own, &dir)).is_err() && dir.is_symlink() && dir.exists();
-        let names_dir = |file: &PathBuf| file.is_file() && mentions(file, &dir).unwrap_or(true);
-        if is_taken && paths_below(&own.join(path)).iter().chain([&own.join(path)]).any(names_dir) {
+        if is_taken && names(&own.join(path), &dir) {
             return Err(format!("`{path}` names {}, which another attempt uses on this machine", dir.display()));
         }
     }
     Ok(())
+}
+
+/// Whether a file of the checkpoint contains the path of `dir`.
+fn names(checkpoint: &Path, dir: &Path) -> bool {
+    let mut files = paths_below(checkpoint).into_iter().chain([checkpoint.to_owned()]);
+    files.any(|file| file.is_file() && mentions(&file, dir).unwrap_or(true))
 }
 
 fn mentions(file: &Path, dir: &Path) -> io::Result<bool> {
@@ -63,14 +69,18 @@ pub(crate) fn unlink(work_dir: &WorkDir) {
 
 /// Describes the loss, if a file has been written to an earlier directory that is no link since the attempt began.
 pub(crate) async fn find_loss(pod: &Pod) -> Option<String> {
-    let work_dir = pod.work_dir_path().filter(|_| pod.spec().checkpoint.is_some())?;
+    let (path, work_dir) = (pod.spec().checkpoint.clone()?, pod.work_dir_path()?);
     let find = move || {
         let since = work_dir.join(LIST_NAME).metadata()?.modified()?;
         let is_new = |found: fs::Metadata| {
             !found.is_dir() && [found.created(), found.modified()].into_iter().flatten().any(|at| at >= since)
         };
-        let dirs = listed_in(&work_dir).into_iter().filter(|dir| !dir.is_symlink());
-        Ok(dirs.flat_map(|dir| paths_below(&dir)).find(|file| file.symlink_metadata().is_ok_and(is_new)))
+        let checkpoint = WorkDir::kept(work_dir.clone()).own().join(path);
+        Ok(listed_in(&work_dir).into_iter().filter(|dir| !dir.is_symlink()).find_map(|dir| {
+            let new = paths_below(&dir).into_iter().find(|file| file.symlink_metadata().is_ok_and(is_new));
+            // Behind a network partition, the earlier attempt itself may still write there.
+            new.filter(|_| names(&checkpoint, &dir))
+        }))
     };
     // The node that owns that directory may remove it at any time, so a finding is remembered.
     let stray = &pod.checkpoint_path.stray_file;
