@@ -592,7 +592,8 @@ mod tests {
             ("VIRTUAL_ENV".to_owned(), "/home/ana/project/venv".to_owned()),
         ]);
         let cwd = Some("/home/ana/project".to_owned());
-        let from_shell = Spec { cwd, cwd_optional: true, submitter_env, ..plain.clone() };
+        let from_shell =
+            Spec { cwd, cwd_optional: true, cwd_origin: Some(Box::default()), submitter_env, ..plain.clone() };
         let (without, with) = (size(plain), size(from_shell));
         assert!(with.0 - without.0 < 60, "{without:?} {with:?}");
     }
