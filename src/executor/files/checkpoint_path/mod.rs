@@ -59,6 +59,8 @@ const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// After a look or a save, the node waits so many times as long as that has taken.
 const WAIT_FACTOR: u32 = 15;
+/// The factor after a try that has only listed the directory.
+const LOOK_AGAIN_FACTOR: u32 = 3;
 /// Each save writes several records, however small it is.
 const MIN_SAVE_WAIT: Duration = Duration::from_secs(1);
 /// A slow upload causes no longer wait, because the job runs meanwhile.
@@ -444,12 +446,18 @@ impl Saver<'_> {
         if self.state.next_save_at > Some(begun) {
             return if self.state.has_failed_save { Err(Obstacle::Known) } else { Ok(()) };
         }
-        let is_first_try = self.state.spoiled.is_none();
+        let (is_first_try, earlier_work) = (self.state.spoiled.is_none(), self.state.work);
         let captured = self.capture().await;
         self.state.work += begun.elapsed();
         self.state.has_failed_save = true;
         // The second try follows at once, while most of the first copy is still up to date.
         if is_first_try && self.state.spoiled.is_some() {
+            return captured.map(drop);
+        }
+        // A try that meets a half-written file copies nothing, so the next one may follow sooner.
+        if matches!(captured, Err(Obstacle::Open(_) | Obstacle::Known)) {
+            self.state.next_save_at = Some(Instant::now() + begun.elapsed() * LOOK_AGAIN_FACTOR);
+            self.state.work = earlier_work;
             return captured.map(drop);
         }
         let wait = std::mem::take(&mut self.state.work) * WAIT_FACTOR;
