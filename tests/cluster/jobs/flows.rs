@@ -271,7 +271,7 @@ async fn failed_flow_names_the_input_and_the_error_of_its_task() {
         "#,
     );
     let failed = cluster.flockwork(&[0], &["submit", "-f", &flow.file, "--wait"]).await;
-    for part in ["(1 job): exit code 9", ".2: truncated\n", ".2  filter  on ", "input: b.fq"] {
+    for part in ["reason: exit code 9", ".2: truncated\n", ".2  filter  on ", "input: b.fq"] {
         assert!(failed.err.contains(part), "{part}: {failed:?}");
     }
 }
