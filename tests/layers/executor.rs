@@ -233,8 +233,8 @@ async fn failed_start_names_the_missing_or_invalid_file() {
     let plain = file("plain", "hello", 0o644);
     let no_interpreter = file("script", "#!/no/such/interpreter\n", 0o755);
     let no_program = file("binary", "no\0program", 0o755);
-    let (end, _, _) = test.run(program(&[&file("text", "exit $1", 0o755), "7"])).await;
-    assert_eq!(end, PodEnd::Exited(Exit::Code(7)), "as in a shell, a text without #! is a script");
+    let (end, _, _) = test.run(program(&[&file("text", "[[ -n $1 ]] && exit $1", 0o755), "7"])).await;
+    assert_eq!(end, PodEnd::Exited(Exit::Code(7)), "as in bash, a text without #! is a script of bash");
     for (command, code, mentions) in [
         ("no-such-program", 127, "no program `no-such-program`"),
         ("/no/such/program", 127, "`/no/such/program` does not exist"),

@@ -13,13 +13,14 @@ use rustix::io::Errno;
 use super::private_mounts::c_string;
 use crate::launch::start_dir::MAX_PATH_DIRS;
 
-const SHELL: &CStr = c"/bin/sh";
+/// People start a script without `#!` from bash, which runs it itself. The second shell is for nodes without bash.
+const SHELLS: [&CStr; 2] = [c"/bin/bash", c"/bin/sh"];
 
 /// A program with its arguments and variables.
 pub(super) struct Program {
     /// The files to try: one for each directory of `PATH`, unless the program is a path.
     files: Vec<CString>,
-    /// [`SHELL`], the name of the program, its arguments, and null.
+    /// The place of a shell, the name of the program, its arguments, and null.
     arguments: Vec<Cell<*const c_char>>,
     variables: Vec<Cell<*const c_char>>,
     /// The texts to which the two lists point.
@@ -41,7 +42,7 @@ impl Program {
             let dirs = std::env::split_paths(path).take(MAX_PATH_DIRS);
             dirs.map(|dir| c_string(&dir.join(program))).collect::<io::Result<_>>()?
         };
-        let words = [SHELL.to_bytes(), name.as_bytes()].into_iter().chain(command.get_args().map(OsStr::as_bytes));
+        let words = [b"".as_slice(), name.as_bytes()].into_iter().chain(command.get_args().map(OsStr::as_bytes));
         let words = words.map(CString::new).collect::<Result<Vec<_>, _>>()?;
         let entries = variables().map(|(name, value)| CString::new([name.as_bytes(), value.as_bytes()].join(&b'=')));
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
@@ -51,7 +52,7 @@ impl Program {
         Ok(Self { files, arguments: list(&words), variables: list(&entries), _texts: [words, entries] })
     }
 
-    /// Replaces this process with the program, as a shell does: a text file without `#!` is a script for `/bin/sh`.
+    /// Replaces this process with the program, as a shell does: a text file without `#!` is a script for one of [`SHELLS`].
     /// Returns only after a failure. Async-signal-safe.
     pub(super) fn execute(&self) -> io::Error {
         let mut failure = Errno::NOENT;
@@ -59,7 +60,11 @@ impl Program {
             match self.execve(file, &self.arguments[1..]) {
                 Errno::NOEXEC if is_text(file) => {
                     self.arguments[1].set(file.as_ptr());
-                    return self.execve(SHELL, &self.arguments).into();
+                    for shell in SHELLS {
+                        self.arguments[0].set(shell.as_ptr());
+                        failure = self.execve(shell, &self.arguments);
+                    }
+                    return failure.into();
                 }
                 // A refusal says more than the absence from a later directory.
                 error @ (Errno::ACCESS
