@@ -18,6 +18,7 @@ pub(super) fn check_spec(spec: &Spec) -> Result<(), String> {
     if spec.sync {
         check_paths_of_synced_job(&spec.command)?;
     }
+    check_data_of_make(spec)?;
     if let Some(path) = spec.checkpoint.as_ref().filter(|path| path.contains(['*', '?', '$']) || path.starts_with('~'))
     {
         return Err(format!(
@@ -89,6 +90,28 @@ pub(crate) fn check_paths_of_synced_job(command: &[String]) -> Result<(), String
             crate::local::node_process::quoted(
                 &std::env::current_dir().unwrap_or_default().file_name().unwrap_or_default().to_string_lossy()
             )
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Shared data has the time of its node's cache, so make would keep a target that is older than the user's file.
+fn check_data_of_make(spec: &Spec) -> Result<(), String> {
+    let words = || spec.command.iter().flat_map(|word| word.split([' ', '\n', '/', ';', '(']));
+    let compares_times =
+        words().any(|word| word == "make") && !words().any(|word| matches!(word, "-B" | "--always-make"));
+    if spec.data.is_empty() || !spec.files_in.contains_key("./") || !compares_times {
+        return Ok(());
+    }
+    let makefile = ["GNUmakefile", "makefile", "Makefile"].into_iter().find_map(|name| std::fs::read(name).ok());
+    let makefile = String::from_utf8_lossy(makefile.as_deref().unwrap_or_default());
+    let rules = makefile.lines().filter(|line| !line.starts_with(['\t', '#']));
+    let mut paths = rules.flat_map(|line| line.split([' ', '\t', ':', '=', '(', ')', ','])).map(Path::new);
+    let data_at = |path: &Path| spec.data.iter().find(|data| path.strip_prefix(".").unwrap_or(path).starts_with(data));
+    match paths.find_map(data_at) {
+        Some(data) => Err(format!(
+            "--data: make would miss a change of `{data}`, because shared data has no modification times: leave out that \
+             option to send it with the directory, or build all targets with `make -B`"
         )),
         None => Ok(()),
     }

@@ -246,3 +246,18 @@ async fn ignored_file_in_a_new_directory_stays_at_home_with_an_old_git() {
         chmod +x ../bin/git; GIT=$(command -v git) PATH=$PWD/../bin:$PATH flockwork run --project ls new"#;
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "code\n");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn make_is_refused_if_it_would_miss_a_change_of_data() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let project =
+        r"mkdir set; echo 1 >set/in; echo 1 >other; printf 'out: ./set/in\n\tcat set/in other >out\n' >Makefile";
+    desk.shell(project).await.success();
+    let refused = desk.shell("flockwork run --sync --data set -- make").await;
+    assert!(refused.code == Some(2) && refused.err.contains("make would miss a change of `set"), "{refused:?}");
+    let script = "flockwork run --sync --data other -- make >&2; echo 2 >set/in
+        flockwork run --sync --data set -- make -B >&2; cat out";
+    assert_eq!(desk.shell(script).await.success(), "2\n1\n");
+}
