@@ -154,7 +154,18 @@ impl Dispatcher {
         most: u32,
     ) -> bool {
         let mut has_offered = false;
-        let jobs = self.scheduler.jobs_for(node, free.clone(), cx.view, until, |job| self.may_run_on(cx, job, node));
+        let choose = |skips_preemptible: bool| {
+            let is_skipped =
+                |job| skips_preemptible && self.scheduler.class_of(job).is_some_and(|it| it.ticket.lane.preemptible);
+            let may_run = |job| !is_skipped(job) && self.may_run_on(cx, job, node);
+            self.scheduler.jobs_for(node, free.clone(), cx.view, until, may_run)
+        };
+        // A node that makes room refuses preemptible jobs. The older ones would fill each answer, and the room would stay empty.
+        let makes_room = self.preemption_requests.open.values().any(|(asked, _)| *asked == node);
+        let mut jobs = choose(makes_room);
+        if makes_room && jobs.is_empty() {
+            jobs = choose(false);
+        }
         for (job, _) in jobs.into_iter().take(most as usize) {
             // A failing node gets one job at a time.
             has_offered |= self.may_run_on(cx, job, node) && self.offer_on_request(cx, job, node, &free);
