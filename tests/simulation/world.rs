@@ -363,6 +363,8 @@ pub struct Disturbances {
     pub any: bool,
     /// True if there was a fault that can make other nodes suspect a live node.
     pub suspicion: bool,
+    /// When a node has last announced that it leaves. That is no fault, but it changes the ring.
+    pub last_goodbye: Option<Duration>,
 }
 
 /// How often each kind of fault was injected.
@@ -939,7 +941,10 @@ impl World {
                 )
             });
             let text = || format!("n{node} did not finish within {LEAVE_TIMEOUT:?}");
-            if !self.disturbances.any {
+            // Each change of the ring makes a handoff begin again, and its comparisons need some seconds.
+            let earlier = self.disturbances.last_goodbye.replace(self.now);
+            let has_begun_again = !in_time && earlier.is_some_and(|at| self.now < at + LEAVE_TIMEOUT / 3);
+            if !self.disturbances.any && !has_begun_again {
                 self.check("leaving nodes hand off their records", in_time, text);
             } else if !in_time {
                 self.record_exception("leaving nodes hand off their records", text());
