@@ -32,7 +32,7 @@ LISTING_PROGRAMS = {"ls", "du", "find", "tree"}
 WORD = re.compile(r"""[^ \t\r<>()"'`=,]+""")
 # As in `sh -ec`, `python -c` and `perl -e`.
 SCRIPT_OPTION = re.compile(r"-(?!-).*[ce]")
-# After so many words, a search lists their directories, because each further word could cost a request to a file server.
+# After so many words, a search lists their directories, because each word could cost a request to a file server.
 MAX_SINGLE_LOOKUPS = 1_000
 MAX_PATTERNS = 1_000
 

@@ -25,7 +25,7 @@ class UnsentFiles:
         self._on_node = plan.inputs | sources.undeclared | set(plan.products)
 
     def sendable_named_by(self, job: Any) -> set[Path]:
-        """Returns the single files that a rule names and may get. Without one, `test -f FILE` would skip it silently."""
+        """Returns the single files that a rule names and may get. Without one, `test -f FILE` would just skip it."""
         files = (absolute(word) for word, _ in self._files_by_word(job) if os.path.isfile(word))
         return self._sources.sendable.intersection(files)
 

@@ -176,7 +176,8 @@ fn use_of_tree(leader: Pid, members: Vec<Pid>, with_cpu: bool) -> TreeUse {
     let (mut private, mut shared, mut single_peak, mut ticks) = (0, 0, 0, 0);
     let mut large = Vec::new();
     let tree = process_tree(leader, MAX_SAMPLED).map(|(process, _)| process);
-    for process in tree.chain(members.into_iter().take(MAX_SAMPLED)).collect::<HashSet<_>>() {
+    let mut seen = HashSet::new();
+    for process in tree.chain(members.into_iter().take(MAX_SAMPLED)).filter(|process| seen.insert(*process)) {
         let Some(status) = Status::of(process) else { continue };
         let bytes = |label| size_in(&status, label).unwrap_or(0);
         private += bytes("RssAnon:");
