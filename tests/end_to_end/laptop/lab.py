@@ -8,6 +8,7 @@
 - All commands run as `ana`, who is not root. Only the laptop has flockwork and a key. No machine has systemd or cron.
 - The machines share no directory but this machine's `/usr`, read-only.
 - The names of the hosts are aliases in the laptop's `~/.ssh/config`. No traffic leaves the namespaces.
+- With `jump_host=True`, the laptop reaches the hosts only by `ssh` through a further machine, and their port 7070 is closed.
 - The set-up needs root. Each machine ends with the process that has booted it.
 """
 
@@ -24,6 +25,8 @@ from pathlib import Path
 HOST_FILES = (Path(__file__).resolve().parents[2] / "common/host_files.sh").read_text()
 # That of `ana` in host_files.sh.
 USER_ID = 61000
+# For `Machine.drop`: the packets of other machines for the port of clients.
+CLIENT_PORT = "iifname != lo tcp dport 7070"
 
 CREATE = f"""{HOST_FILES}
 create_files
@@ -50,7 +53,7 @@ cat
 
 def obstacle() -> str | None:
     """Says why the machines cannot boot here."""
-    for program in ("/usr/sbin/sshd", "ssh", "ip", "nsenter", "strip"):
+    for program in ("/usr/sbin/sshd", "ssh", "ip", "nsenter", "nft", "strip"):
         if not shutil.which(program):
             return f"{program} is missing"
     if os.geteuid() != 0 or subprocess.run(["unshare", "-nmpf", "true"], check=False).returncode:
@@ -70,6 +73,7 @@ class Machine:
         self._switch = switch
         self._tools = tools
         self._cards: list[str] = []
+        self._dropped: Sequence[str] = ()
         self._unshare: subprocess.Popen | None = None
         self._pid = 0
         root.mkdir()
@@ -93,6 +97,8 @@ class Machine:
         if self._switch:
             self.connect(self._switch, "eth0", "master switch")
             self.ip(f"link set eth0 address {self._mac}", f"address add {self.address}/24 dev eth0")
+        if self._dropped:
+            self.drop(*self._dropped)
 
     def connect(self, other: "Machine", card: str, options: str = "") -> str:
         """Adds a network card with a cable to another machine, and returns the name of the card there."""
@@ -118,6 +124,16 @@ class Machine:
         """Changes the network of the machine, for example with `link set eth0 down`."""
         batch = ["nsenter", "-n", f"-t{self._pid}", "ip", "-batch", "-"]
         subprocess.run(batch, input="\n".join(commands), text=True, check=True)
+
+    def drop(self, *matches: str) -> None:
+        """Silently drops the arriving packets that match one of these expressions of nftables, and no others.
+
+        The firewall outlasts a reboot.
+        """
+        self._dropped = matches
+        rules = "".join(f"{match} drop\n" for match in matches)
+        table = f"flush ruleset\ntable ip lab {{\nchain input {{\ntype filter hook input priority 0\n{rules}}}\n}}\n"
+        subprocess.run(["nsenter", "-n", f"-t{self._pid}", "nft", "-f", "-"], input=table, text=True, check=True)
 
     @property
     def network(self) -> str:
@@ -150,7 +166,7 @@ def create_key(path: Path) -> str:
 
 @contextmanager
 def lab(
-    binary: str | Path, names: Sequence[str] = "abc", tools: Sequence[Path] = ()
+    binary: str | Path, names: Sequence[str] = "abc", tools: Sequence[Path] = (), jump_host: bool = False
 ) -> Iterator[tuple[Machine, dict[str, Machine]]]:
     """Yields the laptop, and the hosts by name. All see the directories `tools` read-only, under the same paths."""
     with ExitStack() as stack:
@@ -158,23 +174,29 @@ def lab(
         switch = Machine(directory / "switch", 0, None, ())
         laptop = Machine(directory / "laptop", 100, switch, tools)
         hosts = {name: Machine(directory / name, number, switch, tools) for number, name in enumerate(names, 1)}
+        gates = {"gate": Machine(directory / "gate", 99, switch, ())} if jump_host else {}
         # A debug build is much smaller without its symbols, and each host gets a copy.
         subprocess.run(["strip", "-o", laptop.root / "local/bin/flockwork", binary], check=True)
         (laptop.root / "local/bin/flockwork").chmod(0o755)
         key = create_key(laptop.home / ".ssh/id_ed25519")
         config = "ConnectTimeout 30\nKexAlgorithms curve25519-sha256\n"
         known_hosts = ""
-        for name, host in hosts.items():
+        for name, host in (hosts | gates).items():
             (host.home / ".ssh/authorized_keys").write_text(key)
             config += f"Host {name}\nHostName {host.address}\nHostKeyAlias {name}\n"
+            if jump_host and name in hosts:
+                config += "ProxyJump gate\n"
             known_hosts += f"{name} {create_key(host.root / 'etc/ssh/key')}"
         (laptop.home / ".ssh/config").write_text(config)
         (laptop.home / ".ssh/known_hosts").write_text(known_hosts)
-        for machine in (switch, laptop, *hosts.values()):
+        for machine in (switch, laptop, *gates.values(), *hosts.values()):
             stack.callback(machine.kill)
             machine.boot()
             if machine is switch:
                 switch.ip("link add switch up type bridge")
+        if jump_host:
+            for host in hosts.values():
+                host.drop(f"ip saddr {laptop.address}", CLIENT_PORT)
         try:
             yield laptop, hosts
         except Exception:
