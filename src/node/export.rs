@@ -217,7 +217,7 @@ impl Export {
             files.extend(record.files().map(|file| (record.id, file)));
             // A running job would replace its checkpoint meanwhile. After a failure, the read names the gap.
             if record.checkpoint.is_some() && !record.state().is_terminal() {
-                let saved = record.files().filter(|file| !record.spec().files_in.values().any(|input| input == file));
+                let saved = record.files().filter(|file| !record.spec().stored_inputs().any(|input| input == *file));
                 for file in saved.collect::<Vec<_>>() {
                     let _ = self.files.hold(file, Purpose::DOWNLOAD).await;
                 }

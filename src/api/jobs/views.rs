@@ -181,6 +181,7 @@ fn is_hidden(spec: &Spec) -> bool {
         || !spec.env.is_empty()
         || !spec.submitter_env.is_empty()
         || !spec.files_in.is_empty()
+        || spec.software.is_some()
         || !spec.resume.is_empty()
         || !spec.hook_scripts.is_empty()
         || spec.payload.is_some()
@@ -201,6 +202,9 @@ fn hide_input(spec: &mut Spec) {
     }
     // A client that knows the id of a stored file can use the file in a job.
     spec.files_in.values_mut().for_each(|file| file.id = ObjectId(0));
+    if let Some(software) = &mut spec.software {
+        software.files.id = ObjectId(0);
+    }
     spec.hook_scripts.values_mut().for_each(|text| *text = HIDDEN.to_owned());
     for work in &mut spec.resume {
         work.checkpoint.id = ObjectId(0);

@@ -9,6 +9,7 @@ mod cwd_origin;
 pub mod fields;
 mod inherited;
 mod nodes;
+pub mod software;
 mod stdin;
 mod validation;
 
@@ -39,6 +40,7 @@ use crate::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 pub use self::backoff::Backoff;
 pub use self::cwd_origin::{CWD_ORIGIN_HEADER, CwdOrigin, DirectoryId, DirectoryTimes, FileSystemKind};
 pub use self::nodes::is_mpi_launcher;
+pub use self::software::Software;
 pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
 pub use super::driver::{Driver, Pull};
 pub use crate::invalid_field::InvalidField;
@@ -399,6 +401,10 @@ pub struct Spec {
     /// The network services that the job offers while it runs. `GET /v1/services` lists them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub serve: Vec<Service>,
+    /// The tools and the Python or conda environment of the submitter. Each node builds the environment once. `cache`
+    /// compares the field, and `key` does not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub software: Option<Box<Software>>,
     /// Lists of arrays that count as one array in `files_from`, which names the first of each.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<Vec<String>>)]
@@ -496,8 +502,8 @@ impl Spec {
     }
 
     /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `cwd_origin`,
-    /// `submitter_env`, `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts`, `renews_cache` and
-    /// `avoided_nodes`.
+    /// `submitter_env`, `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts`, `renews_cache`,
+    /// `avoided_nodes` and `software`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -510,6 +516,7 @@ impl Spec {
             hook_scripts: BTreeMap::new(),
             renews_cache: false,
             secret_versions: BTreeMap::new(),
+            software: None,
             submitter_env: BTreeMap::new(),
             submitter_jobs: Vec::new(),
             submitter_os_user: None,
@@ -561,6 +568,11 @@ impl Spec {
     /// Whether the job finds stored files in its working directory.
     pub fn has_input_files(&self) -> bool {
         !(self.files_in.is_empty() && self.files_from.is_empty())
+    }
+
+    /// The stored files and directories that a node fetches for the job: those of `files_in`, and that of `software`.
+    pub fn stored_inputs(&self) -> impl Iterator<Item = FileRef> + '_ {
+        self.files_in.values().copied().chain(self.software.as_ref().map(|software| software.files))
     }
 
     /// Whether files of the job's working directory are stored.

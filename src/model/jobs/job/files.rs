@@ -31,7 +31,7 @@ impl Job {
         let specs = std::iter::once(self.spec()).chain(self.spec().steps.iter().map(|step| &step.spec));
         let resumed = specs.clone().flat_map(|spec| &spec.resume);
         let resumed = resumed.flat_map(|work| work.files.iter().copied().chain([work.checkpoint]));
-        let inputs = specs.flat_map(|spec| spec.files_in.values().copied());
+        let inputs = specs.flat_map(|spec| spec.stored_inputs());
         // A checkpoint can be very large, and the work of a job that has succeeded is done.
         let is_done = || self.is_final() && self.state() == JobState::Succeeded;
         let checkpoint = self.checkpoint().filter(|_| !is_done()).and_then(|checkpoint| checkpoint.stored);

@@ -151,6 +151,7 @@ classify! {
     secrets            YES      YES      YES      YES      YES      YES      YES;
     serve              YES      YES      NO       YES      NO       YES      NO;
     slots              NO       YES      NO       YES      YES      YES      YES;
+    software           YES      YES      NO       YES      NO       NO       YES, since 8;
     source_groups      YES      YES      NO       YES      NO       NO       YES;
     stdin              YES      NO       NO       YES      YES      NO       YES;
     steps              YES      YES      NO       YES      YES      YES      YES;

@@ -210,6 +210,7 @@ impl Spec {
         self.validate_nodes()?;
         self.validate_resources()?;
         self.validate_files()?;
+        self.validate_software()?;
         if self.after.len() > MAX_DEPENDENCIES {
             return Err(InvalidField::new("after", format!("must name at most {MAX_DEPENDENCIES} jobs")));
         }
