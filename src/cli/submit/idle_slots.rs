@@ -45,7 +45,7 @@ fn with_default_grouping(array: &Array) -> Option<Array> {
 }
 
 /// Counts slots, CPUs and memory. Other needs can lower the number further.
-fn jobs_at_once(spec: &Spec, node: &NodeView) -> usize {
+pub(crate) fn jobs_at_once(spec: &Spec, node: &NodeView) -> usize {
     let limits = [
         u64::from(node.slots.total).checked_div(spec.slots.into()),
         ((node.capacity.cpus * 1_000.0) as u64).checked_div(spec.cpus.millis.into()),

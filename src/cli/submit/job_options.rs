@@ -548,7 +548,7 @@ pub(crate) fn check(spec: &Spec) -> Result<(), Failure> {
 }
 
 /// The values of several `K!=V` with one key add up.
-fn required_labels(pairs: &[(String, String)]) -> BTreeMap<String, String> {
+pub(crate) fn required_labels(pairs: &[(String, String)]) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::new();
     for (label, value) in pairs {
         let earlier = labels.remove(label).filter(|_| label.ends_with('!'));

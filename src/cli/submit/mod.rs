@@ -12,7 +12,7 @@ mod file_defaults;
 mod flow_file;
 mod flows;
 pub(super) mod hooks;
-mod idle_slots;
+pub(super) mod idle_slots;
 pub(super) mod input_files;
 pub(super) mod job_options;
 mod line_jobs;

@@ -39,15 +39,15 @@ async fn array_succeeds_and_says_what_the_node_has_learnt() {
 
 #[tokio::test]
 #[ignore = ".ci/long"]
-async fn tasks_of_parallel_succeed_without_a_hint_at_an_option_that_it_lacks() {
+async fn tasks_of_parallel_succeed_without_reserved_memory() {
     let Some(machine) = SmallMachine::new() else { return skip(NEEDS_CGROUP) };
     let (mut cluster, _dir) = machine.node("").await;
     let command = format!("{} && echo {{}}", hungry(170));
     let result =
         succeeds_after_kills(&cluster, &["parallel", "-k", &command, ":::", "1", "2", "3", "4", "5", "6"]).await;
-    assert!(result.out == "1\n2\n3\n4\n5\n6\n" && !result.err.contains("--mem"), "{}{}", result.out, result.err);
+    assert!(result.out == "1\n2\n3\n4\n5\n6\n", "{}{}", result.out, result.err);
     let refusal = cluster.flockwork(&[0], &["parallel", "--memfree", "1G", "echo", ":::", "1"]).await.err;
-    assert!(refusal.contains("the cluster learns how many tasks fit") && !refusal.contains("--mem SIZE"), "{refusal}");
+    assert!(refusal.contains("the cluster learns how many tasks fit") && refusal.contains("--mem SIZE"), "{refusal}");
     cluster.leave(0).await;
 }
 

@@ -20,6 +20,26 @@ fn begin(cluster: &Cluster, dir: &Path, arguments: &[&str]) -> Running {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn tasks_reserve_resources_and_select_nodes() {
+    let cluster = Cluster::with(2, |place| format!("--slots 4 --cpus 4 --label place={place}")).await;
+    let dir = tempfile::tempdir().unwrap();
+    let line = ["--cpus", "2", "--mem", "64MiB", "--require", "place=1", "echo $FLOCKWORK_NODE", ":::", "", ""];
+    let output = parallel(&cluster, dir.path(), &line).await.success();
+    assert!(output.lines().count() == 2 && output.lines().all(|name| cluster.place_of(&name.trim().into()) == 1));
+    let job = cluster.flockwork(&[0], &["ps", "--all", "-o", "id"]).await.success();
+    let spec = &cluster.job(0, job.lines().next().unwrap()).await["spec"];
+    assert_eq!((spec["cpus"].as_f64(), spec["memory"].as_str()), (Some(2.0), Some("64MiB")), "{spec}");
+    // Four such tasks fit, so the fifth gets the first slot again.
+    let slots = ["--cpus", "2", "--dry-run", "-N0", "echo {%}", ":::", "1", "2", "3", "4", "5"];
+    assert!(parallel(&cluster, dir.path(), &slots).await.success().ends_with("echo 4\necho 1\n"));
+    for (option, value) in [("--mem", "4096"), ("--cpus", "many"), ("--require", "place={}")] {
+        let refused = parallel(&cluster, dir.path(), &[option, value, "true", ":::", "1"]).await;
+        assert!(refused.code == Some(2) && refused.err.contains(option), "{refused:?}");
+    }
+}
+
+#[tokio::test]
 async fn output_and_exit_code_are_those_of_gnu_parallel() {
     let cluster = Cluster::of(2).await;
     let dir = tempfile::tempdir().unwrap();

@@ -62,6 +62,7 @@ use crate::jobs::logs::write_now;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::note;
 use crate::session::Session;
+use crate::submit::idle_slots::jobs_at_once;
 use crate::submit::input_files::leases::with_short_lease;
 
 pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome {
@@ -184,13 +185,14 @@ async fn inputs(session: &Session, args: &ParallelArgs, words: &Words, journal: 
     Ok(Inputs { items, builder, names, is_stream })
 }
 
-/// Returns how many tasks may run at once. Without `--jobs`, this is the number of slots if `is_needed`, else `None`.
+/// Returns how many tasks may run at once. Without `--jobs`, this is as many as fit if `is_needed`, else `None`.
 async fn limit(session: &Session, args: &ParallelArgs, is_needed: bool) -> Result<Option<u32>, Failure> {
     let jobs = args.jobs.unwrap_or(if is_needed { Jobs::SlotsPlus(0) } else { Jobs::Unlimited });
     let slots = match jobs {
         Jobs::Unlimited | Jobs::Exactly(_) => 0,
         Jobs::PercentOfSlots(_) | Jobs::SlotsPlus(_) => {
-            members(&session.client()?).await?.iter().filter(|node| node.is_live()).map(|node| node.slots.total).sum()
+            let (nodes, needs) = (members(&session.client()?).await?, args.needs());
+            nodes.iter().filter(|node| node.is_live()).map(|node| jobs_at_once(&needs, node) as u32).sum()
         }
     };
     Ok(jobs.limit(slots))

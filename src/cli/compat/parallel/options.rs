@@ -5,13 +5,17 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args};
+use flockwork_model::resources::{Cpus, Memory};
+use flockwork_model::spec::Spec;
 use flockwork_model::time::duration;
 
 use super::files::FileArgs;
 use super::halt::HaltRule;
 use super::results::separator_of;
 use crate::output::error::Failure;
+use crate::submit::doubts::job_memory;
 use crate::submit::input_files::{InputFile, ProjectKind};
+use crate::submit::job_options::{key_value, required_labels};
 
 /// The value of `--wd` that gives each task a new directory.
 pub(super) const OWN_DIR: &str = "...";
@@ -36,6 +40,15 @@ pub(crate) struct ParallelArgs {
     /// Time limit for each task, such as 90 or 1m30s
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     pub(super) timeout: Option<Duration>,
+    /// Processors to reserve for each task, such as 4; also the limit on nodes with the label limits=enforced
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    cpus: Option<Cpus>,
+    /// Memory to reserve for each task, such as 8GiB; also the limit on nodes with the label limits=enforced
+    #[arg(long, visible_alias = "memory", value_name = "SIZE", allow_negative_numbers = true, value_parser = job_memory)]
+    mem: Option<Memory>,
+    /// Run only on nodes with this label; with K!=V, only on nodes without it. May be repeated
+    #[arg(long, value_name = "K=V", value_parser = key_value)]
+    require: Vec<(String, String)>,
     /// Write a line for each ended task into this file. +FILE appends
     #[arg(long, value_name = "FILE", visible_alias = "jl")]
     pub(super) joblog: Option<String>,
@@ -278,6 +291,10 @@ impl ParallelArgs {
                 self.resume && self.joblog.is_none() && results.and_then(separator_of).is_some(),
                 "--resume needs --joblog if --results is a table",
             ),
+            (
+                self.require.iter().any(|(label, value)| label.contains('{') || value.contains('{')),
+                "--require is the same for all tasks; `flockwork submit -a FILE --require K={}` gives each its own",
+            ),
             (self.output.echoes > 1, "-vv shows the wrappers of GNU parallel, which do not exist here: use -v"),
             (
                 self.sync && self.files.has_files(),
@@ -305,6 +322,16 @@ impl ParallelArgs {
             ),
         ];
         refusals.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, why)| Err(Failure::usage(why)))
+    }
+
+    /// Returns a spec with only the resources and labels that each task needs.
+    pub(super) fn needs(&self) -> Spec {
+        Spec {
+            cpus: self.cpus.unwrap_or_default(),
+            memory: self.mem.unwrap_or_default(),
+            require: required_labels(&self.require),
+            ..Spec::default()
+        }
     }
 
     pub(super) fn project_kind(&self) -> Option<ProjectKind> {

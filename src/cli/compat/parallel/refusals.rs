@@ -20,12 +20,12 @@ const REFUSED: &[(&str, &str)] = &[
     ),
     (
         "--memfree --memsuspend --noswap",
-        "the cluster learns how many tasks fit: if a node runs out of memory, it takes fewer, and the killed tasks start again",
+        "--mem SIZE reserves memory for each task; without it, the cluster learns how many tasks fit",
     ),
     (
         "--load --limit --use-cpus-instead-of-cores --use-cores-instead-of-threads \
          --use-sockets-instead-of-threads",
-        "the slots of each node limit its load; `flockwork submit --cpus N --mem SIZE` reserves more",
+        "the slots of each node limit its load; --cpus N reserves processors for each task",
     ),
     ("--number-of-cpus --number-of-cores --number-of-threads --number-of-sockets", "`flockwork nodes` shows the slots"),
     (

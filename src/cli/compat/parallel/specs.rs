@@ -66,7 +66,7 @@ pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
 
 /// The options with which notes about the tasks are worded.
 pub(crate) const OPTION_NAMES: OptionNames =
-    OptionNames { files_out: "--return", how_to_keep: "`--return FILE` keeps a file", memory: None };
+    OptionNames { files_out: "--return", how_to_keep: "`--return FILE` keeps a file", memory: Some("--mem") };
 
 /// Whether `parallel` has submitted this job.
 pub(crate) fn is_of_parallel(spec: &Spec) -> bool {
@@ -130,7 +130,7 @@ impl Specs {
             retries: args.retries.unwrap_or(1).checked_sub(1).unwrap_or(ENDLESS_RETRIES),
             backoff: Backoff { initial, max, ..Backoff::default() },
             timeout: args.timeout.filter(|timeout| !timeout.is_zero()),
-            ..Spec::default()
+            ..args.needs()
         };
         template.mark_inherited(&inherited);
         Ok(Self {
@@ -195,6 +195,8 @@ impl Specs {
         let names: Vec<&String> = files_in.keys().collect();
         fingerprints.add_common((&self.shell, self.variables_hash, &self.slot_variable, submitter_env));
         fingerprints.add_common((cwd, retries, timeout, names, self.template.sync));
+        // A task that still waits for a node with the earlier needs must not stand for one with new needs.
+        fingerprints.add_common((self.template.cpus.millis, self.template.memory.bytes, &self.template.require));
     }
 
     pub(super) fn has_shared_files(&self) -> bool {
