@@ -18,10 +18,10 @@ use super::http::errors::ApiError;
 use super::http::json::Json;
 use super::http::{input, openapi};
 use super::jobs::{
-    backup, bulk, events, file_lists, files, logs, patches, pieces, queues, read, schedules, services, submit, tunnels,
-    updates, work,
+    backup, bulk, events, file_lists, files, logs, patches, pieces, queues, read, retry_plan, schedules, services,
+    submit, tunnels, updates, work,
 };
-use super::status::{merges, results, summary, timeline, top};
+use super::status::{merges, results, retries, summary, timeline, top};
 use crate::cluster::disks;
 use crate::jobs::removal;
 
@@ -75,7 +75,8 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(top::list))
         .routes(routes!(submit::submit))
         .routes(routes!(read::read, read::cancel))
-        .routes(routes!(submit::retry))
+        .routes(routes!(submit::retry, retry_plan::plan))
+        .routes(routes!(retries::read))
         .routes(routes!(bulk::cancel))
         .routes(routes!(bulk::retry))
         .routes(routes!(updates::pause))

@@ -75,7 +75,7 @@ pub struct JobNumbersView {
     pub counting: bool,
     /// Number of all jobs.
     pub total: usize,
-    /// Number of jobs in each state. States without jobs are left out.
+    /// Number of jobs in each state. A job and its retries count as one. States without jobs are left out.
     #[schema(value_type = BTreeMap<String, usize>)]
     pub by_state: BTreeMap<JobState, usize>,
     /// Number of pending jobs for each condition that they wait for.
@@ -89,7 +89,7 @@ pub struct JobNumbersView {
 /// Numbers of single jobs and tasks. An array counts as one job until its owner has counted its tasks.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskNumbersView {
-    /// Number in each state. States without jobs and tasks are left out.
+    /// Number in each state, after retries. States without jobs and tasks are left out.
     #[schema(value_type = BTreeMap<String, usize>)]
     pub by_state: BTreeMap<JobState, usize>,
     /// Number of pending ones for each condition. The other pending tasks wait for their turn in a running array.

@@ -116,7 +116,7 @@ pub(super) async fn page_of_steps(
     Ok(page)
 }
 
-/// Returns a draft with the hooks, the name, the person and the planned time of the flow of `step`. It is empty if that flow
+/// Returns a draft with the hooks, the person and the planned time of the flow of `step`. It is empty if that flow
 /// has no hooks, and is no run of a schedule.
 pub(super) async fn frame_of_retried_flow(
     app: &App,
@@ -130,13 +130,12 @@ pub(super) async fn frame_of_retried_flow(
     let work = works.members(&step, Reach::Sources).await?;
     let Some(id) = work.members().iter().rev().find_map(|run| run.fact.flow) else { return Ok(empty) };
     let Some(flow) = works.stored(id).await? else { return Ok(empty) };
-    let Spec { name, mut env, on_end, on_failure, submitted_by, token_id, user, .. } = flow.spec().clone();
+    let Spec { mut env, on_end, on_failure, submitted_by, token_id, user, .. } = flow.spec().clone();
     env.retain(|variable, _| variable == PLANNED_AT);
     if !flow.spec().has_hooks() && env.is_empty() || submitted_by != step.spec().submitted_by {
         return Ok(empty);
     }
-    let name = name.filter(|_| flow.spec().has_hooks());
-    let mut spec = Spec { name, env, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
+    let mut spec = Spec { env, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
     spec.hook_scripts.clone_from(&flow.spec().hook_scripts);
     Ok(JobDraft { spec, retry_of: Some(id) })
 }
@@ -167,11 +166,48 @@ pub(super) async fn widen_later_arrays(
     Ok(())
 }
 
-/// Returns the steps of a flow that retries these jobs. The name of each step is the id of the job that it retries.
-pub(super) fn steps_of_retries(drafts: Vec<JobDraft>) -> Vec<Step> {
+/// The names for a flow of retries.
+#[derive(Debug, Default)]
+pub(super) struct RetriedNames {
+    pub(super) flow: Option<String>,
+    /// By the ids of the old jobs. No two are equal.
+    steps: BTreeMap<ObjectId, String>,
+}
+
+/// Finds the names that these jobs had in their oldest stored flows.
+pub(super) async fn names_of_retries(works: &Works<'_>, old_ids: &[ObjectId]) -> Result<RetriedNames, ApiError> {
+    let mut names = RetriedNames::default();
+    let mut read_flows = BTreeSet::new();
+    let mut step_names: BTreeMap<ObjectId, String> = BTreeMap::new();
+    let mut taken: BTreeSet<String> = old_ids.iter().map(ObjectId::to_string).collect();
+    for &old in old_ids {
+        let Some(job) = works.stored(old).await? else { continue };
+        let work = works.members(&job, Reach::Sources).await?;
+        for id in work.members().iter().filter_map(|run| run.fact.flow) {
+            if read_flows.insert(id)
+                && let Some(flow) = works.stored(id).await?
+            {
+                names.flow = names.flow.or_else(|| flow.spec().name.clone());
+                step_names.extend(step_views(&flow).into_iter().map(|step| (step.id, step.name)));
+            }
+        }
+        let name = work.members().iter().find_map(|run| step_names.get(&run.fact.id));
+        // In `after`, a colon ends the name. Steps of different flows can have the same name.
+        if let Some(name) = name.filter(|name| !name.contains(':'))
+            && taken.insert(name.clone())
+        {
+            names.steps.insert(old, name.clone());
+        }
+    }
+    Ok(names)
+}
+
+/// Returns the steps of a flow that retries these jobs. A step without a name gets the id of the job that it retries.
+pub(super) fn steps_of_retries(drafts: Vec<JobDraft>, names: &RetriedNames) -> Vec<Step> {
     let mut waiting: BTreeMap<ObjectId, JobDraft> =
         drafts.into_iter().filter_map(|draft| Some((draft.retry_of?, draft))).collect();
-    let retried: BTreeMap<ObjectId, String> = waiting.keys().map(|old| (*old, old.to_string())).collect();
+    let name_of = |old: &ObjectId| names.steps.get(old).cloned().unwrap_or_else(|| old.to_string());
+    let retried: BTreeMap<ObjectId, String> = waiting.keys().map(|old| (*old, name_of(old))).collect();
     let mut steps = Vec::with_capacity(waiting.len());
     // A job is on the stack twice: first as its id, to add the jobs for which it waits, and then with its draft.
     let mut stack: Vec<(ObjectId, Option<JobDraft>)> = retried.keys().map(|old| (*old, None)).collect();
@@ -185,11 +221,12 @@ pub(super) fn steps_of_retries(drafts: Vec<JobDraft>) -> Vec<Step> {
             continue;
         };
         let of_steps = draft.spec.after.extract_if(.., |after| retried.contains_key(&after.job));
-        let after = of_steps.map(|after| after.to_string()).collect();
+        let after =
+            of_steps.map(|after| after.to_string().replacen(&after.job.to_string(), &name_of(&after.job), 1)).collect();
         let of_steps = draft.spec.files_from.extract_if(.., |_, job| retried.contains_key(job));
-        let files_from = of_steps.map(|(path, job)| (path, job.to_string())).collect();
+        let files_from = of_steps.map(|(path, job)| (path, name_of(&job))).collect();
         let JobDraft { spec, retry_of } = draft;
-        steps.push(Step { name: old.to_string(), spec, after, files_from, retry_of });
+        steps.push(Step { name: name_of(&old), spec, after, files_from, retry_of });
     }
     steps
 }

@@ -27,6 +27,7 @@ pub(super) mod reason;
 pub(super) mod removal;
 mod resuming;
 mod retry_dependencies;
+pub(super) mod retry_plan;
 mod retry_turns;
 pub(super) mod schedules;
 pub(super) mod services;

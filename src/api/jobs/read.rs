@@ -52,6 +52,9 @@ const USUAL_START_TIME: Duration = Duration::from_secs(1);
 /// The reason of a cancel or a retirement, if the client gives none.
 pub(super) const DEFAULT_REASON: &str = "a client requested it";
 
+/// The text of a search must also fit a pattern in lower case, which can be longer.
+const MAX_SEARCH_BYTES: usize = MAX_PATTERN_BYTES / 2;
+
 const DEFAULT_LIMIT: u32 = 100;
 const MAX_LIMIT: u32 = 1_000;
 
@@ -83,6 +86,8 @@ enum Fields {
 #[derive(Debug, Clone)]
 struct Sieve {
     exact_name: Option<String>,
+    /// In lower case.
+    search: Option<String>,
     group: Option<String>,
     is_dependent: bool,
     is_retry: bool,
@@ -110,6 +115,7 @@ struct WrittenJobs {
         ("state" = Option<JobState>, Query, description = "Only jobs in this state"),
         ("name" = Option<String>, Query, description = "Only jobs whose name matches this pattern: `*` stands for any text, `?` for one character"),
         ("exact" = Option<bool>, Query, description = "`true`: `name` is the exact name, so `*` and `?` are no wildcards"),
+        ("search" = Option<String>, Query, description = "Only jobs whose ID begins with this text, or whose title has it in upper or lower case. `*` and `?` are wildcards"),
         ("node" = Option<String>, Query, description = "Only jobs whose latest attempt is on this node (id or name)"),
         ("overlapped" = Option<bool>, Query, description = "Only jobs with attempts that ran, or may have run, at the same time, also tasks of arrays"),
         ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest. `usage` adds to `row` what each attempt has used"),
@@ -194,9 +200,13 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             .then(|| text.to_ascii_lowercase())
             .ok_or_else(|| "must be `g` and 12 hexadecimal digits".to_owned())
     })?;
-    // A job of any age may have ended lately, so the search for a few of them reads whole parts.
-    let is_sparse = selection.since.is_some();
-    let sieve = Sieve { exact_name, group, is_dependent, is_retry, selection };
+    let search = query.take("search", |text| match text.len() {
+        0..=MAX_SEARCH_BYTES => Ok(text.to_lowercase()),
+        _ => Err(format!("must have at most {MAX_SEARCH_BYTES} bytes")),
+    })?;
+    // A job of any age may match, so the search for a few of them reads whole parts.
+    let is_sparse = selection.since.is_some() || search.is_some();
+    let sieve = Sieve { exact_name, search, group, is_dependent, is_retry, selection };
     let fields = query.take("fields", |text| match text {
         "short" => Ok(Fields::Short),
         "row" => Ok(Fields::Row),
@@ -330,11 +340,19 @@ fn write_jobs(
     records: &[EncodedJob],
     snapshot: &Snapshot,
     fields: Fields,
-    Sieve { exact_name, group, is_dependent, is_retry, selection }: &Sieve,
+    Sieve { exact_name, search, group, is_dependent, is_retry, selection }: &Sieve,
     room: usize,
 ) -> Result<WrittenJobs, ApiError> {
     let mut written =
         WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), ..WrittenJobs::default() };
+    let pattern =
+        JobFilter { name: search.as_ref().map(|text| format!("*{text}*")), ..JobFilter::default() }.name_pattern();
+    let is_found = |job: &Job| {
+        search.as_ref().zip(pattern.as_ref()).is_none_or(|(text, pattern)| {
+            let is_id = text.len() >= JobIdPrefix::MIN_DIGITS && job.id.to_string().starts_with(text.as_str());
+            is_id || pattern.matches(&job.spec().title().to_lowercase())
+        })
+    };
     for record in records {
         if written.shown == room || written.json.len() > MAX_LIST_BYTES {
             break;
@@ -343,6 +361,7 @@ fn write_jobs(
         written.count += 1;
         let changed_at = record.ended_at().unwrap_or(record.submission.submitted_at);
         if !record.is_listed()
+            || !is_found(&record)
             || !selection.accepts(record.state(), changed_at, record.spec().submitted_by.as_deref())
             || exact_name.is_some() && record.spec().name != *exact_name
             || *is_dependent && !record.is_dependent()

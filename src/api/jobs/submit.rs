@@ -388,7 +388,10 @@ pub(super) async fn submit_as_flow(
     let durability = drafts.first().map(|draft| draft.spec.durability).unwrap_or_default();
     let ttl = drafts.first().and_then(|draft| draft.spec.ttl);
     let old = flows::frame_of_retried_flow(app, works, order.first().copied().flatten()).await?;
-    let spec = Spec { steps: flows::steps_of_retries(drafts), key, durability, ttl, ..old.spec };
+    let old_ids: Vec<ObjectId> = order.iter().flatten().copied().collect();
+    let names = Box::pin(flows::names_of_retries(works, &old_ids)).await?;
+    let steps = flows::steps_of_retries(drafts, &names);
+    let spec = Spec { name: names.flow, steps, key, durability, ttl, ..old.spec };
     // With `retry_of`, the hooks keep the rights of their author if an administrator retries the flow.
     let mut draft = signed(app, JobDraft { spec, retry_of: old.retry_of })?;
     // Only a schedule needs the link between the flows, for its rule for overlaps.

@@ -29,15 +29,18 @@ use super::equal_work;
 use super::merges::is_certain;
 use crate::app::App;
 use crate::limits::turns::Work;
-use flockwork_model::array::{ArrayProgress, TaskOf};
+use flockwork_model::array::{ArrayProgress, TaskOf, numbers_of, range_text};
 use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::config::DEFAULT_RETENTION;
+use flockwork_model::dependency::Dependency;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{CacheKey, Job, JobState, StopKind};
+use flockwork_model::kind::Kind;
 use flockwork_model::member::ClusterView;
 use flockwork_model::notes::NoteKind;
 use flockwork_model::request::{Event, EventKind, JobFilter, ListCursor};
 use flockwork_model::time::Timestamp;
+use flockwork_model::work::{Fact, Parts, Tasks};
 use flockwork_protocol::pending_reason::{PendingReason, WaitingFor, obstacle_of_tasks, pending_reason};
 use flockwork_views::AttentionKind;
 
@@ -95,6 +98,10 @@ pub(crate) struct IndexedJob {
     /// Whether its files have waited for longer than ended jobs usually stay.
     pub(super) is_forgotten: bool,
     pub(super) retry_of: Option<ObjectId>,
+    after: Box<[Dependency]>,
+    group: Option<Box<str>>,
+    /// The numbers of an array's tasks, as a range.
+    numbers: Option<Box<str>>,
     /// Equal for ended jobs that did equal work.
     work: Option<CacheKey>,
     /// The latest count of the tasks, if the job is an array.
@@ -145,6 +152,7 @@ impl IndexedJob {
         let pending = pending_reason(record, view, now, None);
         let claimed = record.current_attempt().filter(|(_, attempt)| attempt.phase() == Phase::Claimed);
         let problem = |kind, text: String| Problem { kind, text: text.chars().take(MAX_PROBLEM).collect() };
+        let array = record.spec().array.as_ref().filter(|_| record.kind() == Kind::Array);
         Self {
             id: record.id,
             title: record.spec().title().into(),
@@ -167,6 +175,9 @@ impl IndexedJob {
             ended_at: record.ended_at(),
             work: equal_work::key_of(record),
             retry_of: record.submission.retry_of.filter(|_| task_of.is_none()),
+            after: record.spec().after.iter().copied().collect(),
+            group: record.spec().group().filter(|_| record.submission.flow.is_none()).map(Box::from),
+            numbers: array.map(|array| range_text(&array.numbers().unwrap_or_default()).into()),
             task_of,
             is_forgotten: record.is_uncollected()
                 && record.ended_at().is_some_and(|end| end + DEFAULT_RETENTION <= now),
@@ -174,6 +185,27 @@ impl IndexedJob {
             tasks,
             claimed_on: claimed.map(|(_, attempt)| attempt.claim.executor.node),
             attempts: attempts_of(record),
+        }
+    }
+
+    pub(super) fn is_array(&self) -> bool {
+        self.numbers.is_some()
+    }
+
+    /// Returns the facts that decide which run counts.
+    pub(super) fn fact(&self) -> Fact {
+        let tasks = |range: &str| Tasks {
+            numbers: numbers_of(range).unwrap_or_default().into_iter().collect(),
+            have_all_succeeded: self.state == JobState::Succeeded,
+            ..Tasks::default()
+        };
+        Fact {
+            retry_of: self.retry_of,
+            task_of: self.task_of.map(|task| task.array),
+            group: self.group.as_deref().map(str::to_owned),
+            after: self.after.iter().map(|after| (after.job, after.condition)).collect(),
+            parts: self.numbers.as_deref().map(tasks).map_or(Parts::None, Parts::Tasks),
+            ..Fact::new(self.id, self.state, self.submitted_at)
         }
     }
 

@@ -9,6 +9,7 @@ mod headline;
 pub(super) mod job_index;
 pub(super) mod merges;
 pub(super) mod results;
+pub(super) mod retries;
 pub(super) mod summary;
 pub(super) mod timeline;
 pub(super) mod top;

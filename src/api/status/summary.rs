@@ -6,6 +6,7 @@ use axum::extract::State;
 
 use super::headline::{DownNode, Health, MovedJobs, as_sentence, headline};
 use super::job_index::{Jobs, Overlapping};
+use super::retries::Retries;
 use super::{attention, file_copies, file_repair};
 use crate::app::App;
 use crate::auth::requester::Requester;
@@ -44,7 +45,7 @@ fn current_viewer() -> ViewerView {
     }
 }
 
-fn job_numbers(jobs: &Jobs) -> JobNumbersView {
+fn job_numbers(jobs: &Jobs, retries: &Retries) -> JobNumbersView {
     let mut numbers = JobNumbersView { complete: jobs.complete, counting: jobs.counting, ..JobNumbersView::default() };
     for job in jobs.iter() {
         match job.overlapping() {
@@ -56,13 +57,16 @@ fn job_numbers(jobs: &Jobs) -> JobNumbersView {
             continue;
         }
         numbers.total += 1;
-        *numbers.by_state.entry(job.state).or_default() += 1;
         numbers.waiting_for.add(job.waiting_for, 1);
+        if !retries.continuations.contains(&job.id) {
+            let state = retries.views.get(&job.id).map_or(job.state, |retried| retried.state);
+            *numbers.by_state.entry(state).or_default() += 1;
+        }
     }
     numbers
 }
 
-fn task_numbers(jobs: &Jobs) -> TaskNumbersView {
+fn task_numbers(jobs: &Jobs, retries: &Retries) -> TaskNumbersView {
     let mut numbers = TaskNumbersView::default();
     for job in jobs.iter().filter(|job| job.task_of.is_none()) {
         let mut counts = job.tasks.map(|progress| progress.tasks).unwrap_or_default();
@@ -79,6 +83,11 @@ fn task_numbers(jobs: &Jobs) -> TaskNumbersView {
         let condition = if is_impossible { Some(WaitingFor::FittingNode) } else { job.waiting_for };
         numbers.waiting_for.add(condition, counts.pending as usize);
     }
+    let mut replaced = retries.replaced;
+    numbers.by_state.retain(|state, number| {
+        *number = number.saturating_sub(*replaced.of(*state) as usize);
+        *number > 0
+    });
     numbers
 }
 
@@ -101,10 +110,11 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
         let (snapshot, report) = facts;
         let assessment = &snapshot.assessment;
         let (attention, omitted) = attention::list(jobs, &snapshot, assessment, &queues);
+        let retries = Retries::of(jobs);
         (
             health(jobs, &snapshot, &report, &assessment.verdict),
-            job_numbers(jobs),
-            task_numbers(jobs),
+            job_numbers(jobs, &retries),
+            task_numbers(jobs, &retries),
             attention,
             omitted,
         )

@@ -8,7 +8,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -17,11 +17,12 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use flockwork_io::http_connection::{self, HeaderLimits};
+use flockwork_io::private;
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{FutureExt, StreamExt};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -55,16 +56,14 @@ pub(crate) async fn console(session: &Session) -> Outcome {
     let proxy = Proxy { client, address, secret: format!("{:032x}", rand::random::<u128>()) };
     let url = format!("http://{address}/{}/", proxy.secret);
     let mut interrupts = Interrupts::listen()?;
-    let page = session.state.write_page(&format!("<!doctype html><meta http-equiv=refresh content=\"0;url={url}\">"));
-    let page = page.ok().map(TemporaryFile);
-    let browser = page.as_ref().and_then(|page| start_browser(&page.0));
-    note(if browser.is_some() { "if no browser opens, use this address:" } else { "open this address in a browser:" });
+    let mut page = open_browser(session, &url);
+    note(if page.is_some() { "if no browser opens, use this address:" } else { "open this address in a browser:" });
     match session.printer.form {
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&json!({ "url": url }))?,
         OutputForm::Table | OutputForm::Wide | OutputForm::Id => session.printer.line(&url)?,
     }
     note("the console works until you press Ctrl-C");
-    let (sender, mut requests) = mpsc::channel(1);
+    let (sender, mut requests) = mpsc::channel::<Exchange>(1);
     let mut exchanges = FuturesUnordered::new();
     loop {
         tokio::select! {
@@ -73,7 +72,13 @@ pub(crate) async fn console(session: &Session) -> Outcome {
                 Ok((socket, _)) => drop(tokio::spawn(serve(socket, sender.clone()))),
                 Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
             },
-            Some(exchange) = requests.recv() => exchanges.push(proxy.answer(exchange)),
+            Some(exchange) = requests.recv() => {
+                let is_from_file = exchange.0.headers().get("sec-fetch-site").is_some_and(|site| site == "cross-site");
+                if is_from_file && proxy.admit(&exchange.0).is_some() {
+                    drop(page.take());
+                }
+                exchanges.push(proxy.answer(exchange));
+            }
             Some(()) = exchanges.next() => {}
         }
     }
@@ -88,16 +93,22 @@ impl Drop for TemporaryFile {
     }
 }
 
-/// Starts the first program of `BROWSER`, or else that of the desktop.
-fn start_browser(page: &Path) -> Option<Child> {
+/// Starts the first program of `BROWSER`, or else that of the desktop, and returns the file that leads it to `url`.
+fn open_browser(session: &Session, url: &str) -> Option<TemporaryFile> {
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     let chosen = std::env::var("BROWSER").ok().and_then(|list| shlex::split(list.split(':').next()?));
     let words =
         chosen.filter(|words| !words.is_empty()).or_else(|| has_desktop.then(|| vec!["xdg-open".to_owned()]))?;
+    let html = format!("<!doctype html><meta http-equiv=refresh content=\"0;url={url}\">");
+    // A browser that is a snap has its own /tmp, and can read no hidden directory of the home.
+    let name = format!("flockwork-console-{:016x}.html", rand::random::<u64>());
+    let in_home = std::env::home_dir().map(|home| home.join(name)).filter(|path| private::write(path, &html).is_ok());
+    let page = TemporaryFile(in_home.or_else(|| session.state.write_page(&html).ok())?);
     let mut command = Command::new(&words[0]);
-    command.args(words[1..].iter().filter(|word| *word != "%s")).arg(page);
+    command.args(words[1..].iter().filter(|word| *word != "%s")).arg(&page.0);
     // In a group of its own, the browser outlasts Ctrl-C.
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().ok()
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().ok()?;
+    Some(page)
 }
 
 async fn serve(socket: TcpStream, exchanges: mpsc::Sender<Exchange>) {
@@ -144,12 +155,17 @@ impl Proxy {
         let Ok(body) = to_bytes(body, MAX_BODY_BYTES).await else {
             return drop(browser.send(StatusCode::PAYLOAD_TOO_LARGE.into_response()));
         };
+        let is_page = path == "/";
         let relayed = tokio::select! {
             relayed = self.client.relay(&head, path, body) => relayed,
             () = browser.closed() => return,
         };
         let (status, headers, mut content) = match relayed {
             Ok(relayed) => relayed,
+            Err(failure) if is_page => {
+                let text = format!("No node answers. Reload this page when one is back.\n\n{}", failure.message);
+                return drop(browser.send((StatusCode::BAD_GATEWAY, text).into_response()));
+            }
             Err(failure) => return drop(browser.send(error(StatusCode::BAD_GATEWAY, &failure))),
         };
         let (sender, mut parts) = mpsc::channel(1);

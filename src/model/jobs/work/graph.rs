@@ -149,6 +149,11 @@ impl Graph {
         runs.flat_map(|run| [run.first, run.fact.id].into_iter().chain(run.fact.flow)).collect()
     }
 
+    /// Returns the run that a retry of this step repeats, and the state of the step after its retries.
+    pub fn to_repeat(&self, job: ObjectId) -> Option<(ObjectId, JobState)> {
+        self.step(job).map(|step| (step.to_repeat.id, step.state))
+    }
+
     /// Whether a step or a flow has succeeded, with its retries.
     pub fn has_succeeded(&self, job: ObjectId) -> bool {
         let Some(flow) = self.flows.get(&job) else {
