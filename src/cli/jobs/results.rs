@@ -30,7 +30,7 @@ use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
 use crate::session::Session;
-use crate::submit::input_files::Written;
+use crate::submit::input_files::{Written, note_printed_table};
 
 /// A larger result is no row of a table.
 const MAX_RESULT_BYTES: u64 = 1 << 20;
@@ -97,6 +97,9 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
             out.write_all(&sheet.csv()?)?;
             out.flush()?;
         }
+    }
+    if let Some(array) = arrays.first() {
+        note_printed_table(&array.spec);
     }
     note_gaps(&tasks, &found);
     losses.report("not read")?;

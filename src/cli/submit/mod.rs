@@ -142,6 +142,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if !matches!(spec_file, Some((_, SpecFile::Flow(_)))) {
         args.options.hooks.or(&session.hooks).add_as_defaults(&mut specs);
     }
+    args.options.stored.continue_earlier_submit(session, args.dry_run, &args.command, &mut specs).await?;
     if args.dry_run {
         if let Some(times) = schedule(args).and_then(|schedule| schedule.times(now()).ok()) {
             let next: Vec<String> = times.following(now()).take(PREVIEWED_RUNS).map(|at| at.to_string()).collect();

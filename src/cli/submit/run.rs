@@ -88,12 +88,13 @@ async fn run_with_input(session: &Session, args: &RunArgs, piped: Option<Stdin>)
         task_dirs::settle(&mut spec, args.options.cwd.as_deref(), &[])?;
         return run_on_each_node(session, spec).await;
     }
+    let mut sent = [serde_json::to_value(&spec)?];
+    args.options.stored.continue_earlier_submit(session, args.dry_run, &args.command, &mut sent).await?;
     if args.dry_run {
-        return dry_run(session, &[serde_json::to_value(&spec)?]);
+        return dry_run(session, &sent);
     }
-    let mut sent = serde_json::to_value(&spec)?;
-    hook_scripts::add_to(std::slice::from_mut(&mut sent), None)?;
-    let spec = spec_of(&sent)?;
+    hook_scripts::add_to(&mut sent, None)?;
+    let spec = spec_of(&sent[0])?;
     if args.detach {
         let client = session.client()?;
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, true, outcomes);

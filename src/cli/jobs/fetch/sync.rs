@@ -15,7 +15,7 @@ use std::time::SystemTime;
 
 use flockwork_model::file::{PIECE_BYTES, TOP, Tree, listed};
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::JobState;
+use flockwork_model::job::{CacheKey, JobState};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::local_names::VERSION_CONTROL;
 use flockwork_views::JobView;
@@ -43,7 +43,7 @@ use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::job::exit_code_for_shell;
 use crate::output::render::note;
 use crate::submit::ctrl_c::CtrlC;
-use crate::submit::input_files::{Deletions, Fact, Ledger, PROJECT, progress_bar};
+use crate::submit::input_files::{Deletions, Fact, Ledger, PROJECT, entries_of, producer_of, progress_bar};
 
 /// A local directory that takes changes.
 #[derive(Debug)]
@@ -82,6 +82,36 @@ impl SyncedDir {
     /// The same for one task, which may have got a newer directory than its array.
     fn listed_at(&self, spec: &Spec, source: &Source) -> Option<SystemTime> {
         source.project.map_or_else(|| self.sent_at(spec), |id| self.ledger.time_of(&Fact::Sent(id)))
+    }
+
+    /// For a job with `cache` that this directory has sent: the producer of its outputs, and the time of the listing.
+    fn producer(&self, spec: &Spec, source: &Source) -> Option<(CacheKey, SystemTime)> {
+        let project = source.project.or_else(|| Some(spec.files_in.get(PROJECT)?.id)).filter(|_| spec.cache)?;
+        Some((producer_of(spec, project), self.listed_at(spec, source)?))
+    }
+
+    /// Notes the files that the next submit of this command with `--cache` need not count as input.
+    fn note_outputs(&self, spec: &Spec, source: &Source, list: &FileList) {
+        let Some((producer, listed_at)) = self.producer(spec, source) else { return };
+        let is_array = spec.array.is_some();
+        // Nothing of a failed job can be reused, and its next run may continue from these files.
+        if !is_array && !source.has_succeeded {
+            return;
+        }
+        let entries = entries_of(&list.contents.tree);
+        let command = spec.command.as_slice();
+        if !is_array {
+            let created = entries.keys().filter(|path| list.sent(path).is_none());
+            self.ledger.add(created.map(|path| Fact::CreatedBy { command, path }));
+        }
+        // A sweep overwrites the results of its predecessors, which may have had other options. Any other file that a
+        // job has changed is state, such as a counter.
+        let is_output = |path: &str| {
+            let origin = if is_array { Fact::CameFromJob(path) } else { Fact::CreatedBy { command, path } };
+            list.sent(path).is_none() || self.ledger.has(&origin)
+        };
+        let outputs = entries.iter().filter(|(path, _)| is_output(path));
+        self.ledger.set_time(outputs.map(|(path, (content, _))| Fact::Output { producer, path, content }), listed_at);
     }
 
     /// `fetch` may have selected some files, and may write to another directory.
@@ -155,6 +185,10 @@ impl SyncedDir {
         let mut all = Arrived::default();
         for path in lists.iter_mut().flat_map(remove_reserved) {
             all.add_refusal(&self.path, &path, &std::io::Error::other(format!("--sync writes nothing into {path}")))?;
+        }
+        // This comes before the first write, so that no task replaces a file that a reused task returns too.
+        for (source, list) in sources.iter().zip(&lists) {
+            self.note_outputs(&job.spec, source, list);
         }
         let deletes = |source: &Source| self.takes_all && source.has_succeeded && !source.is_incomplete;
         for (source, list) in sources.iter().zip(&lists).filter(|(source, _)| deletes(source)) {

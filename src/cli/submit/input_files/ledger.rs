@@ -12,6 +12,7 @@ use flockwork_io::file_version::FileVersion;
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private;
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::CacheKey;
 use parking_lot::Mutex;
 use serde::Serialize;
 
@@ -35,6 +36,18 @@ pub(crate) enum Fact<'a> {
     MayBeSent(&'a str),
     /// A job has created this path. The Python package computes the hash of this fact too.
     CameFromJob(&'a str),
+    /// A single job with `--cache` and this command has created this path.
+    CreatedBy {
+        command: &'a [String],
+        path: &'a str,
+    },
+    /// Jobs with `--cache` have returned this content, which is [no input](super::cached_sync) for the next submit of their
+    /// command. The time is that of [`Sent`](Self::Sent) at the last arrival.
+    Output {
+        producer: CacheKey,
+        path: &'a str,
+        content: &'a str,
+    },
     /// The user knows that this path stays here.
     LeftOut(&'a str),
     /// This content came from a job that had failed or still ran. A later version of the same work may replace it.
@@ -119,7 +132,7 @@ impl Ledger {
         self.set_time(facts.into_iter().filter(|fact| !self.has(fact)), SystemTime::now());
     }
 
-    pub(super) fn set_time<'a>(&self, facts: impl IntoIterator<Item = Fact<'a>>, time: SystemTime) {
+    pub(crate) fn set_time<'a>(&self, facts: impl IntoIterator<Item = Fact<'a>>, time: SystemTime) {
         let nanos = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let mut records: Vec<Record> = Vec::new();
         for hash in facts.into_iter().map(|fact| fact.hash()) {

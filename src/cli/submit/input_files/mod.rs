@@ -3,6 +3,7 @@
 //! Each path of the job has one source. `--data` takes its paths out of the directories of `--in`, and both take theirs
 //! out of the project.
 
+mod cached_sync;
 mod deletions;
 mod directory;
 mod git;
@@ -40,6 +41,7 @@ use super::job_options::check;
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
+pub(crate) use cached_sync::{entries_of, note_printed_table, producer_of};
 pub(crate) use deletions::Deletions;
 pub(crate) use ledger::{Fact, Ledger};
 pub(crate) use places::Task;
@@ -91,6 +93,7 @@ pub(crate) struct Stored {
     /// The field `data` of the spec.
     pub(crate) data: BTreeSet<String>,
     project_files: usize,
+    cached_listing: Option<cached_sync::CachedListing>,
 }
 
 impl Stored {
@@ -228,7 +231,9 @@ impl LocalInputs {
     async fn store_once(&self, client: Option<&Client>, project: Option<&Project>) -> Result<Stored, Failure> {
         let mut stored = self.store(client).await?;
         if let Some(project) = project {
-            stored.files_in.insert(PROJECT.to_owned(), project.store_whole(client).await?);
+            let (directory, listing) = project.store_whole(client).await?;
+            stored.files_in.insert(PROJECT.to_owned(), directory);
+            stored.cached_listing = listing;
             stored.project_files = project.file_count();
         }
         Ok(stored)

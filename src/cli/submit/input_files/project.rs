@@ -24,6 +24,7 @@ use flockwork_model::resources::Memory;
 use flockwork_model::stored::{Contents, MAX_TREE_FILES};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
+use super::cached_sync::CachedListing;
 use super::deletions::Deletions;
 use super::ignore_rules::IgnoreRules;
 use super::ledger::{Fact, Ledger};
@@ -176,7 +177,10 @@ impl Project {
     }
 
     /// Stores the files and their directory. Lists them again if another program has changed them so that this fails.
-    pub(super) async fn store_whole(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
+    pub(super) async fn store_whole(
+        &self,
+        client: Option<&Client>,
+    ) -> Result<(FileRef, Option<CachedListing>), Failure> {
         let mut newer: Option<Self> = None;
         for _ in 1..MAX_SCANS {
             let project = newer.as_ref().unwrap_or(self);
@@ -190,9 +194,9 @@ impl Project {
         newer.as_ref().unwrap_or(self).store_once(client).await
     }
 
-    async fn store_once(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
+    async fn store_once(&self, client: Option<&Client>) -> Result<(FileRef, Option<CachedListing>), Failure> {
         match self.kind {
-            ProjectKind::Plain => self.store(client).await?.directory(client, &BTreeSet::new()).await,
+            ProjectKind::Plain => Ok((self.store(client).await?.directory(client, &BTreeSet::new()).await?, None)),
             ProjectKind::Synced => self.store_synced(client).await.map_err(|failure| of_option("--sync", failure)),
         }
     }
@@ -230,13 +234,7 @@ impl Project {
         let earlier = self.notes.as_ref().filter(|_| self.is_cached).and_then(|notes| notes.replace_cached(files));
         let Some(earlier) = earlier else { return };
         let differs = |name: &&String| files.get(*name) != earlier.get(*name);
-        let changed: BTreeSet<&String> = files.keys().chain(earlier.keys()).filter(differs).collect();
-        if let Some(names) = listed(changed.iter().copied().cloned(), changed.len()) {
-            note(&format!(
-                "--cache cannot reuse the last submit from here, because these files differ: {names}; name those that \
-                 the jobs do not read in .flockworkignore"
-            ));
-        }
+        note_changed_files(&files.keys().chain(earlier.keys()).filter(differs).collect());
     }
 
     /// Names each path only once. A dry run names all.
@@ -257,6 +255,15 @@ impl Project {
                 "left out because `fetch` or `results` wrote them: {names} (to send one, add `!NAME` to .flockworkignore)"
             ));
         }
+    }
+}
+
+pub(super) fn note_changed_files(changed: &BTreeSet<&String>) {
+    if let Some(names) = listed(changed.iter().copied().cloned(), changed.len()) {
+        note(&format!(
+            "--cache cannot reuse the last submit from here, because these files differ: {names}; name those that \
+             the jobs do not read in .flockworkignore"
+        ));
     }
 }
 

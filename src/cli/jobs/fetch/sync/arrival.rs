@@ -282,9 +282,21 @@ impl<'a> Arrival<'a> {
             sent,
             left: left.unwrap_or(Entry::Directory),
         };
-        let is_superseded = |content| is_old_product || self.local.ledger.has(&self.unfinished(name, content));
+        let is_superseded = |content: ObjectId| {
+            is_old_product
+                || self.local.ledger.has(&self.unfinished(name, content))
+                || self.is_old_output(name, content)
+        };
         let is_in_use = || self.misfits.contains(name) || self.is_open(name);
         change.verdict(&self.local.path, &self.source.short_id, is_superseded, is_in_use)
+    }
+
+    /// Whether an earlier submit of this command with `--cache` has returned the content, and no task of this one has.
+    fn is_old_output(&self, path: &str, content: ObjectId) -> bool {
+        self.local.producer(self.spec, self.source).is_some_and(|(producer, listed_at)| {
+            let returned = self.local.ledger.time_of(&Fact::Output { producer, path, content: &content.to_string() });
+            returned.is_some_and(|time| time < listed_at)
+        })
     }
 
     /// The path of `--data` in which the file lies, if that data has come from outside of this directory.
@@ -315,7 +327,12 @@ impl<'a> Arrival<'a> {
                 {
                     self.local.trash.take(&self.local.path, self.source, journal)?;
                 }
-                self.destination.complete_at(partial, Path::new(&path), self.merged_mode(name, &path))?;
+                let mode = self.merged_mode(name, &path);
+                let is_result = self.spec.cache && self.local.ledger.has(&Fact::CameFromJob(name));
+                if is_result && path == name && self.local.path.join(name).is_file() {
+                    self.local.trash.take_replaced(&self.local.path, self.source, name)?;
+                }
+                self.destination.complete_at(partial, Path::new(&path), mode)?;
                 if self.has_gap.get() {
                     return self.touch(name, path);
                 }

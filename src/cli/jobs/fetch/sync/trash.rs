@@ -32,12 +32,13 @@ use crate::submit::input_files::{Fact, PROJECT};
 
 const KEEP_TIME: Duration = Duration::from_hours(7 * 24);
 
-/// The trash of one directory. When it is dropped, one line names all that this command has moved.
+/// The trash of one directory. When it is dropped, it names all that this command has moved.
 #[derive(Debug)]
 pub(super) struct Trash {
     dir: PathBuf,
     pub(super) open_files: OpenFiles,
-    moved: Mutex<BTreeSet<String>>,
+    deleted: Mutex<BTreeSet<String>>,
+    replaced: Mutex<BTreeSet<String>>,
 }
 
 impl Trash {
@@ -53,10 +54,19 @@ impl Trash {
                 }
             }
         }
-        Self { dir, open_files: OpenFiles::with_readers(), moved: Mutex::default() }
+        Self { dir, open_files: OpenFiles::with_readers(), deleted: Mutex::default(), replaced: Mutex::default() }
     }
 
     pub(super) fn take(&self, top: &Path, source: &Source, name: &str) -> io::Result<()> {
+        self.move_in(top, source, name, &self.deleted)
+    }
+
+    /// Takes the old version of a result.
+    pub(super) fn take_replaced(&self, top: &Path, source: &Source, name: &str) -> io::Result<()> {
+        self.move_in(top, source, name, &self.replaced)
+    }
+
+    fn move_in(&self, top: &Path, source: &Source, name: &str, moved: &Mutex<BTreeSet<String>>) -> io::Result<()> {
         // The file may come from a directory that only its owner can enter.
         let of_job = format!("{TRASH}/{}", source.short_id);
         let modes = BTreeMap::from([(of_job.clone(), 0o700)]);
@@ -67,17 +77,20 @@ impl Trash {
             partial.complete()?;
         }
         destination.rename(Path::new(name), &Path::new(&of_job).join(name))?;
-        self.moved.lock().insert(name.to_owned());
+        moved.lock().insert(name.to_owned());
         destination.touch(Path::new(&of_job), SystemTime::now(), None)
     }
 }
 
 impl Drop for Trash {
     fn drop(&mut self) {
-        let moved = self.moved.get_mut();
-        if let Some(paths) = listed(moved.iter().cloned(), moved.len()) {
-            let dir = self.dir.strip_prefix(".").unwrap_or(&self.dir);
-            note(&format!("deleted {paths}; {} keeps the files for a week", dir.display()));
+        let dir = self.dir.strip_prefix(".").unwrap_or(&self.dir).display();
+        for (verb, kept, moved) in
+            [("deleted", "files", self.deleted.get_mut()), ("replaced", "old versions", self.replaced.get_mut())]
+        {
+            if let Some(paths) = listed(moved.iter().cloned(), moved.len()) {
+                note(&format!("{verb} {paths}; {dir} keeps the {kept} for a week"));
+            }
         }
     }
 }

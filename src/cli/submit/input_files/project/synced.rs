@@ -9,11 +9,15 @@ use super::{Listing, MAX_NAMED, Project, path_list};
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
+use crate::submit::input_files::cached_sync::{CachedListing, entries_of};
 use crate::submit::input_files::{Fact, Ledger, send_tree, store_files, warn_of_entries};
 
 impl Project {
     /// Names each path only once, because make runs a command for each line of a recipe. A dry run names all.
-    pub(super) async fn store_synced(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
+    pub(super) async fn store_synced(
+        &self,
+        client: Option<&Client>,
+    ) -> Result<(FileRef, Option<CachedListing>), Failure> {
         let Listing { ignored, ignored_by_git, .. } = &self.listing;
         self.warn_once(client.is_none());
         let ledger = Ledger::of(Path::new(TOP));
@@ -30,12 +34,13 @@ impl Project {
             ledger.add(ignored_by_git.iter().map(|path| Fact::MayBeSent(path)));
         }
         let (contents, _) = store_files(client, &[&self.listing]).await?.remove(0);
+        let listing = self.is_cached.then(|| (entries_of(&contents.tree), self.listed_at));
         let stored = send_tree(client, contents, false).await?;
         if client.is_some() {
             ledger.set_time([Fact::Sent(stored.id)], self.listed_at);
             self.note_submit();
         }
-        Ok(stored)
+        Ok((stored, listing))
     }
 }
 
