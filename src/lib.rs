@@ -76,7 +76,7 @@ pub mod spec {
         roster::Role,
         schedule::Schedule,
         service::Service,
-        spec::{Backoff, Durability, Limit, Pull, Stdin},
+        spec::{Backoff, Durability, Limit, Pull, Software, Stdin},
     };
 }
 

@@ -9,6 +9,9 @@ mod allocator;
 mod node_command;
 
 fn main() -> ExitCode {
+    if let Some(code) = flockwork_executor::software_main() {
+        return code;
+    }
     if let Err(error) = node_command::handover::receive() {
         flockwork_cli::note(&format!("error: the record of the restart cannot be read: {error}"));
         return ExitCode::FAILURE;

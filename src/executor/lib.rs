@@ -59,6 +59,7 @@ mod ranks;
 mod reaping;
 mod registry;
 mod sandbox;
+mod software;
 mod start;
 mod supervision;
 mod tunnels;
@@ -88,6 +89,7 @@ pub use processor::architecture;
 pub use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use sandbox::shares::MAX_PROCESSES_APART;
+pub use software::start::software_main;
 pub use start::{ExecutorStart, PreparedExecutor};
 pub use supervision::activity::PodsUse;
 

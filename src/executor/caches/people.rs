@@ -3,7 +3,8 @@
 //! - A person has one directory for each value of `user`. So an isolated job cannot plant a program for a job of root.
 //! - The node cannot know which files of a directory belong together. So it *retires* a whole directory: the next job gets a
 //!   new one, and the old one is removed after its last job.
-//! - A directory is retired if it exceeds the limit, if the disk gets full, or if a token of its person is revoked.
+//! - Only unused environments of `software` are evicted one by one. Those that jobs need may exceed the limit.
+//! - A directory is retired if it still exceeds the limit, if the disk gets full, or if a token of its person is revoked.
 //!
 //! A directory is `<person>-<user>-<generation>/files`. The person's hash includes the number of revoked tokens with this name.
 //! So a revocation also counts if a new token gets the name at once, or if the node was down.
@@ -20,6 +21,7 @@ use parking_lot::Mutex;
 
 use super::{entries_of, remove_dir};
 use crate::launch::account::Identity;
+use crate::software::shared;
 use flockwork_io::credentials::Credentials;
 use flockwork_io::log::info;
 use flockwork_io::machine::DiskSpace;
@@ -60,7 +62,7 @@ struct Key {
 #[derive(Debug)]
 struct Current {
     dir: Arc<CacheDir>,
-    /// The size at the last measurement.
+    /// The size at the last measurement. If that was too much, it leaves out the environments that jobs need.
     bytes: u64,
     /// Whether a job has had the directory since then.
     may_have_changed: bool,
@@ -213,7 +215,13 @@ impl CacheDirs {
         }
         for (key, files) in due {
             let begun = Instant::now();
-            let bytes = size_of_dir(files);
+            let mut bytes = size_of_dir(files.clone());
+            let excess = bytes.saturating_sub(self.limit_bytes);
+            let wanted = excess.max(DiskSpace::at(&self.dir).bytes_missing_for_cache(0));
+            if wanted > 0 && bytes != u64::MAX {
+                let eviction = shared::evict(&files, wanted);
+                bytes = bytes.saturating_sub(eviction.freed).saturating_sub(eviction.needed);
+            }
             let pause: Duration = begun.elapsed() * MEASURE_IDLE_FACTOR;
             if let Some(current) = self.state.lock().current.get_mut(&key) {
                 (current.bytes, current.next_measurement) = (bytes, Instant::now() + pause);

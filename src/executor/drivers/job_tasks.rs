@@ -11,9 +11,13 @@ use flockwork_model::spec::Spec;
 
 /// Returns the command that runs the tasks of a job. `is_own_program` says whether this node is the program `flockwork`.
 pub(crate) fn command(is_own_program: bool) -> Vec<String> {
+    [program(is_own_program), "pod", TASKS_ARGUMENT].map(str::to_owned).into()
+}
+
+/// The name by which a pod starts the program `flockwork`.
+pub(crate) fn program(is_own_program: bool) -> &'static str {
     // An upgrade may have replaced the program's file, and the user of the job may not have access to its directory.
-    let program = if is_own_program { "/proc/self/exe" } else { "flockwork" };
-    [program, "pod", TASKS_ARGUMENT].map(str::to_owned).into()
+    if is_own_program { "/proc/self/exe" } else { "flockwork" }
 }
 
 /// Returns the standard input of this command, as a file in memory.

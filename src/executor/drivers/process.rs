@@ -44,6 +44,7 @@ use crate::pod::Pod;
 use crate::reaping::pod_marker::{self, PodMarker};
 use crate::reaping::pod_processes::PodProcesses;
 use crate::reaping::{by_user, children};
+use crate::software;
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use crate::supervision::{oom_kills, shutdown};
 use crate::tunnels::entrance::Inside;
@@ -404,7 +405,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     if cause.is_none() && !is_old(exit) && shutdown::has_begun(core, pod).await {
         return PodEnd::Stopped(exit);
     }
-    Cause::end(cause, exit)
+    software::judge_end(pod, Cause::end(cause, exit))
 }
 
 /// Gives the other processes of a stopped pod the rest of its grace period, after its first process has ended.

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::access::{View, open_below, open_dir};
 use super::kept_trees::Entry;
 use super::search::{Links, Outputs, find_among_inputs};
+use crate::software::SetupTime;
 use flockwork_io::file_version::{FileVersion, STAMP_TICK, is_in_memory};
 use flockwork_io::private;
 use flockwork_model::blob::Blob;
@@ -51,6 +52,8 @@ pub(super) struct Snapshot {
     /// When the snapshot was saved, by the clock of the file system.
     #[serde(skip)]
     taken_at: Option<SystemTime>,
+    #[serde(skip)]
+    setup_time: Option<SetupTime>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -77,7 +80,7 @@ impl Snapshot {
         }
         let directories = found.directories.into_iter().map(|(path, _)| path).collect();
         let links = found.links.into_iter().collect();
-        Ok(Self { files: files.into_iter().collect(), links, directories, data, taken_at: None })
+        Ok(Self { files: files.into_iter().collect(), links, directories, data, taken_at: None, setup_time: None })
     }
 
     /// Blocks.
@@ -99,7 +102,12 @@ impl Snapshot {
     /// Blocks.
     pub(super) fn read(work_dir: &Path) -> io::Result<Self> {
         let path = work_dir.join(SNAPSHOT_FILE);
-        Ok(Self { taken_at: path.metadata()?.modified().ok(), ..serde_json::from_slice(&fs::read(&path)?)? })
+        let setup_time = SetupTime::of(work_dir);
+        Ok(Self {
+            taken_at: path.metadata()?.modified().ok(),
+            setup_time,
+            ..serde_json::from_slice(&fs::read(&path)?)?
+        })
     }
 
     /// Adds the changes in `dir` to the matches of `files_out`, and removes the unchanged matches. Blocks.
@@ -133,6 +141,9 @@ impl Snapshot {
         outputs.environments = environments;
         all.retain(|path| !is_within(path, &converted) || self.has(path));
         outputs.add(all);
+        if let Some(setup_time) = self.setup_time {
+            outputs.forget(|path| setup_time.has_written(&dir.join(path)));
+        }
         let has_true_times = !open_dir(dir).is_ok_and(is_in_memory);
         let is_input = |path: &str, links| self.has_file(dir, path, links, has_true_times);
         outputs.files.retain(|(path, links)| !is_within(path, &self.data) && !is_input(path, *links));

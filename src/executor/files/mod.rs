@@ -179,7 +179,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
         // An idle worker may have all inputs already.
         pod.fetching_ms.lock().get_or_insert(0);
     }
-    if !spec.has_input_files() && start.stored_checkpoint.is_none() {
+    if !spec.has_input_files() && spec.software.is_none() && start.stored_checkpoint.is_none() {
         return Ok(None);
     }
     let begun = Instant::now();
@@ -215,6 +215,10 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
             }
             inputs = new_inputs(Entries::new());
             write_inputs(&**files, pod, spec, &inputs, own.clone()).await?;
+        }
+        if let Some(software) = &spec.software {
+            write_software(core, &**files, pod, JobInputs::of_attempt(start, &bytes), software.files, &work_dir)
+                .await?;
         }
         let needs_snapshot = spec.sync || spec.files_out.is_empty() && !is_for_worker;
         let listed = list_inputs(spec, inputs, &work_dir, needs_snapshot).await;
@@ -297,6 +301,23 @@ async fn write_inputs(
     };
     let reason = format!("the input `{path}` cannot be read: {error}");
     Err(if is_lasting(&error) { could_not_start(126, reason) } else { node_cannot_start(&reason) })
+}
+
+/// Writes the stored directory of `software` beside the job's own one, as shared data.
+async fn write_software(
+    core: &Core,
+    files: &dyn FileStore,
+    pod: &Pod,
+    inputs: JobInputs,
+    directory: FileRef,
+    work_dir: &WorkDir,
+) -> Result<(), PodEnd> {
+    let name = format!("{}/", crate::software::STORED_DIR);
+    let spec = Spec { data: [name.clone()].into(), files_in: [(name, directory)].into(), ..Spec::default() };
+    // Even a job of root gets links, because the tools have up to 100 MB. The node notices a write.
+    let mut inputs = inputs.with_cache(&spec, Arc::clone(&core.caches.files), true);
+    inputs.mountable.clear();
+    write_inputs(files, pod, &spec, &inputs, work_dir.path().to_owned()).await
 }
 
 /// Writes the parts of a checkpoint into `exchange`. If no node has all of it, the attempt starts from the beginning.

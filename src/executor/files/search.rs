@@ -186,6 +186,12 @@ impl Outputs {
         self.directories.retain(|(path, _)| keeps(path));
     }
 
+    /// Removes entries that are not the job's work, also from those that cannot be kept.
+    pub(super) fn forget(&mut self, is_foreign: impl Fn(&String) -> bool) {
+        self.retain(|path| !is_foreign(path));
+        self.left_out.retain(|entry| !is_foreign(&entry.path));
+    }
+
     /// Adds the result of [`find_all`]. Its links stay links, also where a pattern has followed them.
     pub(super) fn add(&mut self, all: Self) {
         let links: BTreeSet<String> = all.links.iter().map(|(path, _)| path.clone()).collect();

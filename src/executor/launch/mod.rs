@@ -57,6 +57,7 @@ use super::sandbox::planted_paths::OtherUsers;
 use super::sandbox::private_mounts::PrivateMounts;
 use super::sandbox::steps::{self, Mounts, Process, StartSteps};
 use super::sandbox::user_locks;
+use super::software;
 use super::tunnels::entrance::Surroundings;
 use super::tunnels::process_io::ProcessIo;
 use super::tunnels::pty::give_terminal;
@@ -299,7 +300,10 @@ impl Launch<'_> {
         let (identity, isolation) = (pod.sandbox.user(), pod.sandbox.isolation());
         let runs_tasks =
             spec.array.as_ref().map(|_| job_tasks::command(core.config.guard == GuardProgram::ThisProgram));
-        let Some((name, arguments)) = runs_tasks.as_ref().unwrap_or(&spec.command).split_first() else {
+        let words = runs_tasks.as_ref().unwrap_or(&spec.command);
+        let work_dir = spec.software.as_ref().and_then(|_| pod.work_dir_path());
+        let wrapped = work_dir.map(|dir| software::wrap(core, &dir, Some(start.submission.submitted_at), words));
+        let Some((name, arguments)) = wrapped.as_ref().unwrap_or(words).split_first() else {
             return Err(could_not_start(126, "there is no command to run".to_owned()).into());
         };
         self.refuse_planted_program(cwd)?;
@@ -588,7 +592,7 @@ pub(super) fn job_variables(
 
 /// Finds the program file for `name` by the rules of `execvp`. A name with a slash is a path relative to the working
 /// directory. Any other name is searched in the directories of `path`. The error names them, unless `is_hidden`.
-fn find_program(name: &str, path: &OsStr, cwd: &Path, is_hidden: bool) -> Result<PathBuf, PodEnd> {
+pub(crate) fn find_program(name: &str, path: &OsStr, cwd: &Path, is_hidden: bool) -> Result<PathBuf, PodEnd> {
     if name.contains('/') {
         let program = cwd.join(name);
         return match check_program(&program) {

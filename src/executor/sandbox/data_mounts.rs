@@ -40,7 +40,7 @@ impl DataMounts {
     }
 
     /// Gives the new process these mounts. It must still have the user of the node. Async-signal-safe.
-    pub(super) fn enter(&self, has_namespace: bool) -> io::Result<()> {
+    pub(crate) fn enter(&self, has_namespace: bool) -> io::Result<()> {
         if !has_namespace {
             enter_mount_namespace()?;
         }

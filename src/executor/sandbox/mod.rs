@@ -9,7 +9,7 @@ pub(super) mod mapped_mount;
 pub(super) mod planted_paths;
 pub(super) mod private_mounts;
 pub(super) mod private_processes;
-mod program;
+pub(super) mod program;
 pub(super) mod seccomp;
 pub(super) mod shares;
 pub(super) mod starting;

@@ -17,7 +17,7 @@ use crate::launch::start_dir::MAX_PATH_DIRS;
 const SHELLS: [&CStr; 2] = [c"/bin/bash", c"/bin/sh"];
 
 /// A program with its arguments and variables.
-pub(super) struct Program {
+pub(crate) struct Program {
     /// The files to try: one for each directory of `PATH`, unless the program is a path.
     files: Vec<CString>,
     /// The place of a shell, the name of the program, its arguments, and null.
@@ -32,7 +32,7 @@ impl Program {
     ///
     /// # Errors
     /// A text has a zero byte.
-    pub(super) fn new(command: &Command, name: &str) -> io::Result<Self> {
+    pub(crate) fn new(command: &Command, name: &str) -> io::Result<Self> {
         let variables = || command.get_envs().filter_map(|(name, value)| Some((name, value?)));
         let program = Path::new(command.get_program());
         let files = if program.as_os_str().as_bytes().contains(&b'/') {
@@ -54,7 +54,7 @@ impl Program {
 
     /// Replaces this process with the program, as a shell does: a text file without `#!` is a script for one of [`SHELLS`].
     /// Returns only after a failure. Async-signal-safe.
-    pub(super) fn execute(&self) -> io::Error {
+    pub(crate) fn execute(&self) -> io::Error {
         let mut failure = Errno::NOENT;
         for file in &self.files {
             match self.execve(file, &self.arguments[1..]) {

@@ -267,7 +267,7 @@ fn give_back(core: &Core, work_dir: WorkDir, key: AttemptKey) {
 
 /// Reads the job's result file, if there is one. The job can have created anything at this path. Therefore the function
 /// does not follow links or wait for a writer, and accepts only a regular file.
-fn read_result(pod: &Pod, path: &Path) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn read_result(pod: &Pod, path: &Path) -> io::Result<Option<Vec<u8>>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = match rustix::fs::open(path, flags, Mode::empty()) {
         Ok(file) => fs::File::from(file),

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,7 @@ use crate::reaping::pod_processes::signal_command;
 use crate::sandbox::isolation::Isolation;
 use crate::sandbox::starting::StartingProcess;
 use crate::sandbox::steps::{self, Namespaces, Process, StartSteps};
+use crate::software;
 use flockwork_io::tunnel::Message;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::tunnel::Terminal;
@@ -102,7 +104,12 @@ impl Visitor {
     fn spawn(&self) -> io::Result<(Pid, ProcessIo)> {
         let (Self { core, pod, .. }, spec) = (self, self.pod.entrance.spec());
         let around = pod.entrance.surroundings.get().ok_or_else(|| io::Error::other("the job has no process"))?;
-        let (program, arguments) = self.task.words.split_first().ok_or(ErrorKind::InvalidInput)?;
+        // A worker has the work directory of its first attempt.
+        let result = around.environment.iter().find(|(name, _)| name == "FLOCKWORK_RESULT_FILE");
+        let work_dir = spec.software.as_ref().and(result).and_then(|(_, file)| Path::new(file).ancestors().nth(2));
+        let wrapped = work_dir.map(|dir| software::wrap(core, dir, None, &self.task.words));
+        let (program, arguments) =
+            wrapped.as_ref().unwrap_or(&self.task.words).split_first().ok_or(ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
         command.args(arguments).env_clear().envs(around.environment.iter().map(|(name, value)| (name, value)));
         command.envs(&self.task.env);

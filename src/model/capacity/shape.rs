@@ -50,9 +50,14 @@ impl Shape {
         let is_common = |text: &str| spec.array.is_none() || !crate::array::has_placeholder(text);
         let require = spec.require.iter().filter(|(label, value)| is_common(label) && is_common(value));
         let gpu_memory = spec.gpu_memory.map(|memory| (GPU_MEMORY_LABEL.to_owned(), memory.to_string()));
+        let arch = spec.software.as_ref().and_then(|software| Some(("arch".to_owned(), software.arch.clone()?)));
         Self {
             driver: spec.driver,
-            require: require.map(|(label, value)| (label.clone(), value.clone())).chain(gpu_memory).collect(),
+            require: require
+                .map(|(label, value)| (label.clone(), value.clone()))
+                .chain(gpu_memory)
+                .chain(arch)
+                .collect(),
             need: spec.need(),
             feature_level: required_level(spec),
         }

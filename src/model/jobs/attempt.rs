@@ -11,7 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::end_cause::EndCause;
-use super::notes::Note;
+use super::notes::{Note, NoteKind};
 use super::report::{LogTails, Progress, ResultRef};
 use super::round::Round;
 use super::saved_work::CheckpointFiles;
@@ -383,8 +383,15 @@ impl Attempt {
     /// Whether the program could not start, and the attempt was returned so that another node tries.
     pub fn has_failed_to_start(&self) -> bool {
         self.outcome.phase == Phase::Returned
-            && self.started_at.is_none()
             && matches!(self.outcome.exit, Some(Exit::Code(1..)))
+            && self.ended_before_its_program()
+    }
+
+    /// Whether the program of an ended attempt never ran. With `software`, a process starts before the program.
+    pub fn ended_before_its_program(&self) -> bool {
+        let is_of_setup =
+            |note: &Note| note.kind == NoteKind::UnbuiltEnvironment || note.kind == NoteKind::UnusableProgram;
+        self.started_at.is_none() || self.notes().iter().any(is_of_setup)
     }
 
     /// The fencing token. It grows with each attempt.

@@ -284,7 +284,7 @@ impl Arrays {
             array.stop.is_none()
                 && !array.is_held
                 && array.stored.is_none_or(|stored| !stored.is_halted && stored.tasks.unfinished() > 0)
-                && array.shape.require.len() == array.plan.template.require.len()
+                && array.plan.template.require.keys().all(|label| array.shape.require.contains_key(label))
         };
         self.running.iter().filter(move |(_, array)| creates_more(array)).map(move |(id, array)| {
             let (tasks, spec) = (tasks(*id), &array.plan.submission.spec);

@@ -28,7 +28,7 @@ use flockwork_model::time::Moment;
 
 use crate::absences::Absences;
 use crate::old_copies::HoldBack;
-use crate::placement::scheduler::lacks_submit_directory;
+use crate::placement::scheduler::lacks_prerequisite;
 
 /// The reason for which an executor ends an exclusive job on the small side of a network partition.
 pub(crate) const NO_MAJORITY: &str = "a majority of the members was out of reach";
@@ -288,8 +288,8 @@ fn jittered(wait: Duration, record: &Job) -> Duration {
 /// The pause is 0.2 s after the first return, doubles with each further one, and is at most 5 s.
 fn pause_after_returns(record: &Job) -> Duration {
     let returned = record.recent_attempts().filter(|attempt| attempt.outcome.phase == Phase::Returned);
-    // A node without the job's directory does not get the next attempt.
-    let returned = returned.filter(|attempt| !lacks_submit_directory(record, &attempt.notes())).count();
+    // A node without the job's directory or environment does not get the next attempt.
+    let returned = returned.filter(|attempt| !lacks_prerequisite(record, &attempt.notes())).count();
     Duration::from_millis(100).saturating_mul(1 << returned.min(6) as u32).min(Duration::from_secs(5))
 }
 

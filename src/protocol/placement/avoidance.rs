@@ -42,8 +42,8 @@ pub(super) enum Cause {
     RejectedContainer,
     /// The node has returned attempts before their start, for example because of a full disk.
     Returned,
-    /// The node lacks the directory of the submit.
-    NoDirectory,
+    /// The node lacks the directory of the submit, or cannot build the environment.
+    NoPrerequisite,
     LostTwice,
     /// The job has run out of memory although it was alone, and the node has no more.
     TooSmall,
@@ -77,7 +77,7 @@ impl Cause {
         let text = match self {
             Self::FailedOnce | Self::FailedTwice => "it has failed there",
             Self::FailedBeforeRetry { .. } => "its tasks have only failed there before the retry",
-            Self::CannotStart { .. } | Self::RejectedContainer | Self::Returned | Self::NoDirectory => {
+            Self::CannotStart { .. } | Self::RejectedContainer | Self::Returned | Self::NoPrerequisite => {
                 "it could not start there"
             }
             Self::AwaitsTrialOn(node) => {

@@ -29,7 +29,7 @@ use flockwork_model::sharing::{Lane, Ticket};
 use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
 use self::avoiding::Evidence;
-pub(crate) use self::avoiding::{lacks_submit_directory, tries_another_node};
+pub(crate) use self::avoiding::{lacks_prerequisite, tries_another_node};
 use self::lanes::{Heads, hash_of};
 use self::late_answers::LateAnswers;
 pub use self::offers::Answer;

@@ -12,6 +12,10 @@ pub enum NoteKind {
     UnusableDirectory,
     /// Docker has refused the container. The cause may lie in the job or in the node.
     RejectedContainer,
+    /// The node cannot build the environment that has travelled with the job.
+    UnbuiltEnvironment,
+    /// The program of a job with `software` is missing on the node, or cannot be executed.
+    UnusableProgram,
     /// The user of a failed job may not write to its directory.
     ReadOnlyDirectory,
     /// The kernel has killed a process of the job. After a failure with version 0.8.0, it may have been that of another one.
@@ -107,6 +111,8 @@ impl NoteKind {
         match self {
             Self::UnusableDirectory
             | Self::RejectedContainer
+            | Self::UnbuiltEnvironment
+            | Self::UnusableProgram
             | Self::OutOfMemory
             | Self::ChangedData
             | Self::KilledWork

@@ -45,7 +45,7 @@ impl Evidence {
         let unsuitable = record.unsuitable_nodes();
         let mut against: BTreeMap<NodeId, Cause> =
             unsuitable.iter().map(|node| (*node, cause_on(record, *node, unsuitable.len()))).collect();
-        against.extend(nodes_without_directory(record).into_iter().map(|node| (node, Cause::NoDirectory)));
+        against.extend(nodes_without_prerequisite(record).into_iter().map(|node| (node, Cause::NoPrerequisite)));
         for same in record.spec().avoided_nodes.chunk_by(NodeId::eq) {
             against.entry(same[0]).or_insert(Cause::FailedBeforeRetry { is_proven: same.len() >= FAILURES_AS_PROOF });
         }
@@ -82,21 +82,23 @@ fn is_rejected_container(attempt: &Attempt) -> bool {
     attempt.has_failed_to_start() && attempt.notes().iter().any(|note| note.kind == NoteKind::RejectedContainer)
 }
 
-/// Whether a node could not start the job because it lacks the directory of the submit.
-pub(crate) fn lacks_submit_directory(record: &Job, notes: &[Note]) -> bool {
-    record.spec().cwd_origin.is_some() && notes.iter().any(|note| note.kind == NoteKind::UnusableDirectory)
+/// Whether a node could not start the job because it lacks the directory of the submit, or cannot build the environment.
+pub(crate) fn lacks_prerequisite(record: &Job, notes: &[Note]) -> bool {
+    let has_note = |kind: NoteKind| notes.iter().any(|note| note.kind == kind);
+    record.spec().cwd_origin.is_some() && has_note(NoteKind::UnusableDirectory)
+        || has_note(NoteKind::UnbuiltEnvironment)
 }
 
-fn nodes_without_directory(record: &Job) -> BTreeSet<NodeId> {
-    let lacks = |attempt: &&Attempt| attempt.started_at.is_none() && lacks_submit_directory(record, &attempt.notes());
+fn nodes_without_prerequisite(record: &Job) -> BTreeSet<NodeId> {
+    let lacks = |attempt: &&Attempt| attempt.ended_before_its_program() && lacks_prerequisite(record, &attempt.notes());
     record.recent_attempts().filter(lacks).map(Attempt::node_of_outcome).collect()
 }
 
 /// Whether a job whose program could not start on `node` tries another one, instead of failing. `notes` say why it could not.
 pub(crate) fn tries_another_node(record: &Job, notes: &[Note], node: NodeId, view: &ClusterView) -> bool {
-    // A wrong command would fail on all nodes, but a single node may have the directory.
-    let (tried, most) = if lacks_submit_directory(record, notes) {
-        (nodes_without_directory(record), usize::MAX)
+    // A wrong command would fail on all nodes, but a single node may have the directory, or reach the index.
+    let (tried, most) = if lacks_prerequisite(record, notes) {
+        (nodes_without_prerequisite(record), usize::MAX)
     } else {
         (record.unsuitable_nodes(), MAX_FREE_STARTS)
     };
@@ -159,7 +161,7 @@ impl Scheduler {
         let cannot_start = matches!(cause, Cause::CannotStart { .. });
         let wait = if let Cause::FailedBeforeRetry { is_proven } = cause {
             if is_proven { LONG_WAIT } else { SHORT_WAIT }
-        } else if cause == Cause::NoDirectory {
+        } else if cause == Cause::NoPrerequisite {
             return Some(Avoidance { cause, until: Deadline::Never });
         } else if cause == Cause::RejectedContainer
             || self.failing.is_bad(now, group, node)
