@@ -21,6 +21,7 @@ def schemas(client: Client) -> Any:
 def test_spec_has_the_fields_of_the_interface(schemas: Any) -> None:
     set_by_node = {"avoided_nodes", "hook_scripts", "renews_cache", "resume", "secret_versions", "source_groups"}
     set_by_node |= {"cwd_origin", "software", "submitted_by", "submitter_jobs", "submitter_os_user", "token_id"}
+    set_by_node |= {"submitted_from"}
     # `steps` is no option of a job: it takes the place of the command.
     fields = SpecArgs.__annotations__.keys() | {"command", "steps"} | set_by_node
     assert fields == schemas["Spec"]["properties"].keys()

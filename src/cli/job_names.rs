@@ -9,7 +9,7 @@ use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::work::Reach;
 use flockwork_model::work::names::{Candidate, Pick, Target, pick};
-use flockwork_views::{JobView, ListView, short_id};
+use flockwork_views::{JobView, ListView, ShortJobView, short_id};
 
 use crate::client::Client;
 use crate::client::job_list::{JobList, note_missing_jobs};
@@ -180,11 +180,22 @@ impl Session {
         {
             return with_task(named).await;
         }
+        let kind = if prefix.is_ok() { Kind::NotFound } else { Kind::Usage };
+        for name in BTreeSet::from([whole, text]) {
+            if let Some((id, owner)) = Box::pin(job_of_colleague(client, name)).await {
+                let message = format!("no job of yours has the name `{name}`, but {id} of {} has", printable(&owner));
+                let hint = format!("a name means only your own jobs, so use the id {id}");
+                return Err(Failure::new(kind, message).with_hint(hint));
+            }
+        }
         let failure = match prefix {
             // The command reports that there is no such job.
             Ok(_) => return Ok(Named::Job(id)),
             Err(_) if is_group_id(whole) => Failure::new(Kind::NotFound, format!("there is no group {whole}")),
-            Err(error) => Failure::usage(format!("{error}, and no job of yours has this name")),
+            Err(error) if whole.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                Failure::usage(format!("{error}, and no job has this name"))
+            }
+            Err(_) => Failure::new(kind, format!("no job has the name `{text}`. {}", expiry_text(client).await)),
         };
         Err(failure.with_hint(hint_for_unknown_name(client).await))
     }
@@ -241,6 +252,34 @@ pub(crate) async fn full_id(client: &Client, id: &str) -> Result<ObjectId, Failu
         Ok(id) => Ok(id),
         Err(_) => Ok(client.job(id).await?.id),
     }
+}
+
+/// Returns the id and the user of the newest job or flow with this name. It is only advice, so an error gives `None`.
+async fn job_of_colleague(client: &Client, name: &str) -> Option<(String, String)> {
+    let prefix = format!("{name}/");
+    let lists = [client.jobs().named(Some(name)).exact(true), client.jobs().named(Some(&format!("{prefix}*")))];
+    let mut found: Option<ShortJobView> = None;
+    for list in lists {
+        let mut take = |page: ListView<ShortJobView>| {
+            let is_meant =
+                |job: &ShortJobView| job.title == name || job.flow.is_some() && job.title.starts_with(&prefix);
+            found = found.take().or_else(|| page.jobs.into_iter().find(is_meant));
+            if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        with_spinner("finding the job", list.rows().read_pages(&mut take)).await.ok()?;
+    }
+    let job = found?;
+    let id = if job.title == name { job.id } else { job.flow? };
+    Some((short_id(id), job.submitted_by.unwrap_or_else(|| "a user without a token".to_owned())))
+}
+
+async fn expiry_text(client: &Client) -> String {
+    // Nodes of 0.8.0 do not say how long they keep jobs.
+    let period = match client.nodes().await.ok().and_then(|view| view.retention_seconds) {
+        Some(seconds) => format!("{} after their end", humantime::format_duration(Duration::from_secs(seconds))),
+        None => "after the --retention of the nodes".to_owned(),
+    };
+    format!("It may have expired: jobs are deleted {period}, or after their --ttl")
 }
 
 async fn hint_for_unknown_name(client: &Client) -> String {

@@ -44,6 +44,9 @@ pub struct NodesView {
     #[serde(default)]
     #[schema(required)]
     pub warnings: Vec<String>,
+    /// How long the answering node keeps an ended job that has no `ttl`, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retention_seconds: Option<u64>,
 }
 
 /// A member of the cluster, as the answering node sees it.

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use flockwork_model::array::TaskCounts;
 use flockwork_model::file::{Attributes, FileRef};
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::stored::PackPlace;
 use flockwork_model::time::Timestamp;
@@ -173,6 +175,49 @@ pub struct FileView {
     /// True if only the node of the job has the file. Read it by its path, with the parameter `unstored`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unstored: bool,
+}
+
+/// A job, or all tasks of an array, after the retries.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
+pub struct RetriedView {
+    /// State of the run that counts, or of all tasks together.
+    pub state: JobState,
+    /// For a single job: ID of the retry that counts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub run: Option<ObjectId>,
+    /// For an array and for its retries: the tasks of the first array, by the state of the run that counts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tasks: Option<TaskCounts>,
+    /// Number of tasks or jobs for which a retry counts.
+    pub retried: u32,
+}
+
+/// The tasks of an array after all its retries.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct RowsView {
+    /// One entry for each task of the first array, in the order of their numbers.
+    pub rows: Vec<RowView>,
+}
+
+/// The run that counts for one task.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct RowView {
+    /// Number of the task.
+    pub number: u32,
+    /// ID of the job that has the result and the files. Null if it was not created, or has expired.
+    #[schema(value_type = Option<String>)]
+    pub job: Option<ObjectId>,
+    /// ID of the array of that job, or its own ID if the task was retried alone.
+    #[schema(value_type = String)]
+    pub source: ObjectId,
+    /// State of that job.
+    pub state: JobState,
+    /// The version of the code: the ID of the oldest among the array and its retries that was sent the same files. For
+    /// jobs without files, the Git commit decides.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub code: Option<ObjectId>,
 }
 
 /// The results of jobs.

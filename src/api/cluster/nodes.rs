@@ -156,6 +156,7 @@ pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<Node
     let insecure = app.config().insecure.then(|| insecure.to_owned());
     Ok(Json(NodesView {
         nodes,
+        retention_seconds: app.handle().retention().map(|retention| retention.as_secs()),
         warnings: insecure
             .into_iter()
             .chain(snapshot.complaints.iter().cloned())

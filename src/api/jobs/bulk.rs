@@ -17,6 +17,7 @@ use serde::Deserialize;
 
 use super::flows::widen_later_arrays;
 use super::new_inputs::NewInputs;
+use super::origin::{renew_commit, submitted_from};
 use super::read::{DEFAULT_REASON, check_reason};
 use super::retry_dependencies::{self, with_new_ids};
 use super::retry_turns::RetryTurns;
@@ -174,7 +175,8 @@ pub(crate) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> R
 ///
 /// If a job of the request waited for another one of them, as `after` says, the new job waits for the other new job.
 #[utoipa::path(post, path = "/v1/jobs/retry", tag = "jobs", operation_id = "retry_many", security(("token" = ["submit"])),
-    params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of each new job is this text, `/` and the id of the old job")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of each new job is this text, `/` and the id of the old job"),
+        ("Flockwork-Submitted-From" = Option<String>, Header, description = "The field `submitted_from` of jobs that get new files, as JSON")),
     request_body(content = RetryBody, description = "The jobs"),
     responses(
         (status = 200, description = "The list is empty, or all new jobs existed before with the same `key`", body = BulkView),
@@ -192,6 +194,7 @@ pub(crate) async fn retry(
     body: Bytes,
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
+    let from = submitted_from(&app, &headers)?;
     let _turn = app.turn(Work::BulkRequest).await;
     let RetryBody { jobs, flow, project, files_in, resume, replaced, cpus, memory, gpus, timeout, total_timeout } =
         read_json(&body, JOBS_EXAMPLE)?;
@@ -215,7 +218,10 @@ pub(crate) async fn retry(
     if flow {
         widen_later_arrays(&app, works, &mut drafts, &with_new_input).await?;
     }
-    NewInputs::new(project, files_in).give_to(&app, &mut drafts).await;
+    for draft in drafts.iter_mut().flatten() {
+        renew_commit(&mut draft.spec, from.as_deref());
+    }
+    NewInputs::new(project, files_in, from).give_to(&app, &mut drafts).await;
     // In a flow, the new limits are for the steps that have failed, and not for those that wait for them.
     let repeated: BTreeSet<ObjectId> = drafts.iter().flatten().filter_map(|draft| draft.retry_of).collect();
     let only_follows = |draft: &JobDraft| flow && draft.spec.after.iter().any(|after| repeated.contains(&after.job));

@@ -1,4 +1,4 @@
-//! Finds the files that a client asks for: those that a job has left, those of one attempt, live ones, or a checkpoint.
+//! Finds the files that a client asks for: those that a job has left, those of one attempt, live ones, a checkpoint, or its inputs.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ pub(crate) enum Selection {
     Attempt(u32),
     Running,
     Checkpoint,
+    Inputs,
 }
 
 /// The files of a [`Selection`].
@@ -60,14 +61,19 @@ impl Selection {
         Ok(number.map_or(Self::Left, Self::Attempt))
     }
 
-    /// Reads the parameters `attempt`, `running` and `checkpoint`.
+    /// Reads the parameters `attempt`, `running`, `checkpoint` and `inputs`.
     pub(super) fn of_any(query: &mut Query) -> Result<Self, ApiError> {
-        match (Self::of_stored(query)?, query.take_flag("running")?, query.take_flag("checkpoint")?) {
+        let selection = match (Self::of_stored(query)?, query.take_flag("running")?, query.take_flag("checkpoint")?) {
             (stored, false, false) => Ok(stored),
             (Self::Left, true, false) => Ok(Self::Running),
             (Self::Left, false, true) => Ok(Self::Checkpoint),
             (_, true, _) => Err(ApiError::invalid("running", "must be absent with attempt or checkpoint")),
             (_, false, true) => Err(ApiError::invalid("checkpoint", "must be absent with attempt")),
+        }?;
+        match (selection, query.take_flag("inputs")?) {
+            (other, false) => Ok(other),
+            (Self::Left, true) => Ok(Self::Inputs),
+            (_, true) => Err(ApiError::invalid("inputs", "must be absent with attempt, running or checkpoint")),
         }
     }
 
@@ -76,7 +82,7 @@ impl Selection {
         LeftOnNodes::of(job).filter(|left| match self {
             Self::Left => true,
             Self::Attempt(number) => number == left.number,
-            Self::Running | Self::Checkpoint => false,
+            Self::Running | Self::Checkpoint | Self::Inputs => false,
         })
     }
 
@@ -126,6 +132,12 @@ impl Selection {
                     attempt.file_layers().collect(),
                     gap(attempt).filter(|_| attempt.files.is_none()).into_iter().collect(),
                 )
+            }
+            Self::Inputs => {
+                return Ok(Selected {
+                    contents: super::given_files::of(app, job).await?.into(),
+                    ..Selected::default()
+                });
             }
             Self::Running => return live_files(app, job).await,
             Self::Checkpoint => {

@@ -143,13 +143,14 @@ pub(crate) async fn store_directory(
 /// Without `files_out`, only that node has the new and changed files, and only the submitter and administrators see them.
 /// The files of the last attempt lie over the finished files of the attempts that it continued.
 ///
-/// Only the submitter and administrators may use `running` and `checkpoint`. `GET /v1/files/{id}` reads those files, and
+/// Only the submitter and administrators may use `running`, `checkpoint` and `inputs`. `GET /v1/files/{id}` reads those files, and
 /// `GET /v1/jobs/{id}/checkpoint` a checkpoint that is no directory.
 #[utoipa::path(get, path = "/v1/jobs/{id}/files", tag = "files", operation_id = "list_job_files", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),
         ("running" = Option<bool>, Query, description = "The files as they are now. The answer waits until they are stored"),
         ("Flockwork-Packs" = Option<String>, Header, description = "With any value, files may have a `place` in a directory of any size. Without it, the node first stores up to 10,000 packed files singly"),
+        ("inputs" = Option<bool>, Query, description = "The files that the job got by `files_in`. For an array, those of all tasks"),
         ("checkpoint" = Option<bool>, Query, description = "The newest checkpoint, at the path `checkpoint`")),
     responses((status = 200, body = FilesView),
         (status = 409, description = "The job does not run", body = ErrorBody)))]
@@ -178,6 +179,9 @@ pub(super) async fn find(
 ) -> Result<(Selected, Option<OriginalsView>), ApiError> {
     let read = || async {
         let selected = selection.explained_files_of(app, job).await?;
+        if matches!(selection, Selection::Inputs) {
+            return Ok((selected, None));
+        }
         let originals = super::originals::of(app, job.spec(), &selected.contents.tree).await?;
         Ok((selected, originals))
     };

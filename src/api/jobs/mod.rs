@@ -2,6 +2,7 @@
 
 pub(super) mod backup;
 pub(super) mod bulk;
+mod code_versions;
 mod cwd_check;
 mod event_summary;
 pub(super) mod events;
@@ -9,6 +10,7 @@ pub(super) mod file_lists;
 pub(super) mod file_selection;
 pub(super) mod files;
 pub(super) mod flows;
+mod given_files;
 mod holding_step;
 pub(super) mod keeping;
 pub(crate) mod leases;

@@ -7,24 +7,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::app::App;
 use crate::http::errors::ApiError;
 use flockwork_executor::FileStore;
-use flockwork_model::array::{fill_text, has_placeholder};
 use flockwork_model::file::{FileRef, MAX_INPUT_FILES, TOP, is_within, plain_path};
 use flockwork_model::request::JobDraft;
-use flockwork_model::spec::Spec;
+use flockwork_model::spec::{Spec, SubmittedFrom};
 
 /// The files that a request gives to all its new jobs.
 #[derive(Debug)]
 pub(super) struct NewInputs {
     files_in: BTreeMap<String, FileRef>,
     has_project: bool,
+    /// Where the new files come from.
+    from: Option<Box<SubmittedFrom>>,
     /// The stored directories that were made, by the whole directory and the paths that they lack.
     trimmed: BTreeMap<(FileRef, BTreeSet<String>), FileRef>,
 }
 
 impl NewInputs {
-    pub(super) fn new(project: Option<FileRef>, mut files_in: BTreeMap<String, FileRef>) -> Self {
+    pub(super) fn new(
+        project: Option<FileRef>,
+        mut files_in: BTreeMap<String, FileRef>,
+        from: Option<Box<SubmittedFrom>>,
+    ) -> Self {
         files_in.extend(project.map(|project| (format!("{TOP}/"), project)));
-        Self { files_in, has_project: project.is_some(), trimmed: BTreeMap::new() }
+        Self { files_in, has_project: project.is_some(), from, trimmed: BTreeMap::new() }
     }
 
     /// Changes the drafts. A draft that cannot have the files becomes an error.
@@ -45,6 +50,12 @@ impl NewInputs {
     async fn change(&mut self, app: &App, spec: &mut Spec) -> Result<(), ApiError> {
         let new_paths: BTreeSet<String> = self.files_in.keys().map(|name| plain_path(name)).collect();
         spec.files_in.retain(|name, _| !is_within(&plain_path(name), &new_paths));
+        // A job with both old and new code stands for no commit.
+        if self.has_project || spec.files_in.keys().all(|name| spec.data.contains(name)) {
+            spec.submitted_from.clone_from(&self.from);
+        } else {
+            spec.forget_commit();
+        }
         spec.files_in.extend(self.files_in.clone());
         let data: BTreeSet<String> = spec.data.iter().map(|name| plain_path(name)).collect();
         if let Some(path) = new_paths.iter().find(|path| !data.contains(*path) && is_within(path, &data)) {
@@ -91,15 +102,7 @@ impl NewInputs {
 fn paths_of(spec: &Spec) -> Result<BTreeSet<String>, ApiError> {
     let mut paths = BTreeSet::new();
     for name in spec.files_in.keys() {
-        match spec.array.as_ref().filter(|_| has_placeholder(name)) {
-            Some(array) => {
-                let tasks = array.tasks()?;
-                paths.extend(
-                    tasks.iter().map(|(number, input)| plain_path(&fill_text(name, input, &number.to_string()))),
-                );
-            }
-            None => paths.extend([plain_path(name)]),
-        }
+        paths.extend(super::given_files::paths_of(spec, name)?);
         if paths.len() > MAX_INPUT_FILES {
             let message = format!("names more than {MAX_INPUT_FILES} paths for all tasks together");
             return Err(ApiError::invalid("files_in", message).with_hint("submit the tasks as a new job"));

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use axum::http::HeaderMap;
+use serde::de::DeserializeOwned;
 
 use flockwork_model::features::MIN_FEATURE_LEVEL;
 use flockwork_model::id::ObjectId;
 use flockwork_model::member::Member;
 use flockwork_model::request::JobDraft;
-use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, Spec};
+use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, SUBMITTED_FROM_HEADER, Spec, SubmittedFrom};
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 
 use crate::app::App;
@@ -18,11 +19,11 @@ use crate::http::errors::ApiError;
 /// The limit of Linux for the name of an OS user.
 const MAX_OS_USER_BYTES: usize = 32;
 
-/// The feature level of the field `cwd_origin`.
+/// The feature level of the fields `cwd_origin` and `submitted_from`.
 const CWD_ORIGIN_LEVEL: u16 = 8;
 
 /// Enough for two paths of the greatest length. Each job of the request stores a copy.
-const MAX_CWD_ORIGIN_BYTES: usize = 10 << 10;
+const MAX_HEADER_BYTES: usize = 10 << 10;
 
 /// A job that submits its successor makes an endless chain, and gossip carries it.
 const MAX_SUBMITTERS: usize = 3;
@@ -35,6 +36,7 @@ pub(super) struct Origin<'a> {
     os_user: Option<&'a str>,
     jobs: Vec<ObjectId>,
     cwd: Option<Box<CwdOrigin>>,
+    from: Option<Box<SubmittedFrom>>,
 }
 
 impl<'a> Origin<'a> {
@@ -48,12 +50,15 @@ impl<'a> Origin<'a> {
         };
         let mut cwd = cwd_origin(headers)?;
         cwd.take_if(|_| !can_store_cwd_origin(app));
-        Ok(Self { os_user, jobs, cwd })
+        Ok(Self { os_user, jobs, cwd, from: submitted_from(app, headers)? })
     }
 
     pub(super) fn draft(&self, mut spec: Spec) -> JobDraft {
         if spec.cwd_origin.is_none() {
             spec.cwd_origin.clone_from(&self.cwd);
+        }
+        if self.from.is_some() {
+            spec.submitted_from.clone_from(&self.from);
         }
         // Only names need the OS user, so other jobs do without its bytes.
         spec.submitter_os_user =
@@ -75,12 +80,35 @@ pub(super) fn can_store_cwd_origin(app: &App) -> bool {
 }
 
 pub(super) fn cwd_origin(headers: &HeaderMap) -> Result<Option<Box<CwdOrigin>>, ApiError> {
-    let Some(value) = headers.get(CWD_ORIGIN_HEADER) else { return Ok(None) };
-    if value.len() > MAX_CWD_ORIGIN_BYTES {
-        return Err(ApiError::invalid(CWD_ORIGIN_HEADER, format!("must have at most {MAX_CWD_ORIGIN_BYTES} bytes")));
+    json_header(headers, CWD_ORIGIN_HEADER, "CwdOrigin")
+}
+
+/// Returns `None` while a member could not store the value.
+pub(super) fn submitted_from(app: &App, headers: &HeaderMap) -> Result<Option<Box<SubmittedFrom>>, ApiError> {
+    let from = json_header(headers, SUBMITTED_FROM_HEADER, "SubmittedFrom")?;
+    Ok(if can_store_cwd_origin(app) { from } else { None })
+}
+
+/// A retry without input files runs the code that its directory has today. Only a client in that directory knows the commit.
+pub(super) fn renew_commit(retry: &mut Spec, client: Option<&SubmittedFrom>) {
+    if !retry.files_in.is_empty() {
+        return;
+    }
+    retry.forget_commit();
+    if let (Some(old), Some(client)) = (&mut retry.submitted_from, client)
+        && old.directory == client.directory
+    {
+        client.clone_into(old);
+    }
+}
+
+fn json_header<T: DeserializeOwned>(headers: &HeaderMap, name: &str, schema: &str) -> Result<Option<T>, ApiError> {
+    let Some(value) = headers.get(name) else { return Ok(None) };
+    if value.len() > MAX_HEADER_BYTES {
+        return Err(ApiError::invalid(name, format!("must have at most {MAX_HEADER_BYTES} bytes")));
     }
     serde_json::from_slice(value.as_bytes())
-        .map_err(|error| ApiError::invalid(CWD_ORIGIN_HEADER, format!("must be a `CwdOrigin` as JSON: {error}")))
+        .map_err(|error| ApiError::invalid(name, format!("must be a `{schema}` as JSON: {error}")))
 }
 
 /// Returns the job and its submitters, if it is the sender's. With the id of a colleague's job, a user could pass any hold.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::flows;
 use super::named_inputs;
-use super::origin::Origin;
+use super::origin::{Origin, renew_commit, submitted_from};
 use super::retry_dependencies::drop_ended;
 use super::retry_turns::RetryTurns;
 use super::warnings;
@@ -77,6 +77,7 @@ pub(crate) enum SubmitAnswer {
     params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec"),
         ("Flockwork-Check-Cwd" = Option<String>, Header, description = "`true`: the request is refused with 409 if each live node says that it lacks the `cwd` of the first spec"),
         ("Flockwork-Cwd-Origin" = Option<String>, Header, description = "The field `cwd_origin` of all specs, as JSON"),
+        ("Flockwork-Submitted-From" = Option<String>, Header, description = "The field `submitted_from` of all specs, as JSON"),
         ("Flockwork-Job" = Option<String>, Header, description = "The ID of the job in which the client runs, for `submitter_jobs`"),
         ("Flockwork-Os-User" = Option<String>, Header, description = "The OS user of a client without a token, for `submitter_os_user`")),
     request_body(content = SubmitBody, description = "One spec, or an array of specs"),
@@ -148,6 +149,7 @@ pub(crate) async fn retry(
     let key = key_of(&headers)?;
     let works = Works::new(&app);
     let mut draft = retry_draft(&app, &works, prefix, |_| key).await?;
+    renew_commit(&mut draft.spec, submitted_from(&app, &headers)?.as_deref());
     Box::pin(super::resuming::refuse_changed_state(&app, &works, &draft)).await?;
     drop_ended(&works, &mut draft.spec, &BTreeSet::new()).await?;
     let mut turns = RetryTurns::new(&app);
@@ -215,13 +217,15 @@ pub(super) async fn retry_draft(
     // With `cache`, the retry of a success would reuse that success.
     spec.renews_cache = spec.cache && (state == JobState::Succeeded || spec.renews_cache);
     spec.resume.clear();
-    // The cache key of a task covers the jobs for which its array has waited.
-    if spec.cache
-        && let Some(task) = old.submission.task_of
+    if let Some(task) = old.submission.task_of
         && let Some(array) = works.stored(task.array).await?
     {
-        let awaited = array.spec().only_awaited();
-        spec.after.extend(awaited.into_iter().map(|job| Dependency { job, condition: Condition::Ended }));
+        spec.submitted_from = spec.submitted_from.take().or_else(|| array.spec().submitted_from.clone());
+        // The cache key of a task covers the jobs for which its array has waited.
+        if spec.cache {
+            let awaited = array.spec().only_awaited();
+            spec.after.extend(awaited.into_iter().map(|job| Dependency { job, condition: Condition::Ended }));
+        }
     }
     Ok(JobDraft { spec, retry_of: Some(old.id) })
 }

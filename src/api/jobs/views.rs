@@ -3,14 +3,14 @@
 //! Long parts are left out, and a field says so: old attempts, and in lists also large standard input.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::reason::{self, Names};
 use crate::auth::requester::Requester;
 use crate::jobs::flows::step_views;
 use crate::jobs::ranks::rank_views;
-use flockwork_model::array::{Row, TaskCounts};
+use flockwork_model::array::{Row, TaskCounts, columns_in};
 use flockwork_model::attempt::{Attempt, Exit, Phase};
 use flockwork_model::bid::latest_start;
 use flockwork_model::end_cause::EndCause;
@@ -197,9 +197,7 @@ fn hide_input(spec: &mut Spec) {
     spec.env.values_mut().chain(spec.submitter_env.values_mut()).for_each(|value| *value = HIDDEN.to_owned());
     spec.stdin = spec.stdin.take().map(|_| Stdin(HIDDEN.into()));
     spec.payload = spec.payload.take().map(|_| HIDDEN.into());
-    for line in spec.array.iter_mut().flat_map(|array| &mut array.lines) {
-        *line = HIDDEN.into();
-    }
+    hide_lines(spec);
     // A client that knows the id of a stored file can use the file in a job.
     spec.files_in.values_mut().for_each(|file| file.id = ObjectId(0));
     if let Some(software) = &mut spec.software {
@@ -209,6 +207,21 @@ fn hide_input(spec: &mut Spec) {
     for work in &mut spec.resume {
         work.checkpoint.id = ObjectId(0);
         work.files.clear();
+    }
+}
+
+/// Keeps only those parts of an array's lines that every reader sees in the commands of its tasks.
+fn hide_lines(spec: &mut Spec) {
+    let Some(array) = &mut spec.array else { return };
+    // A job that runs several tasks shows its command with the placeholders.
+    let command = if array.tasks_per_job() == 1 { spec.command.as_slice() } else { &[] };
+    if command.iter().any(|word| word.contains("{}")) {
+        return;
+    }
+    let revealed: BTreeSet<&str> = command.iter().flat_map(|word| columns_in(word)).collect();
+    for line in &mut array.lines {
+        let row = if revealed.is_empty() { None } else { Row::parse(line) };
+        *line = row.map_or_else(|| HIDDEN.to_owned(), |row| row.line_with_only(revealed.clone()));
     }
 }
 

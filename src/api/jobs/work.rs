@@ -4,17 +4,16 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use serde::Serialize;
 use tokio::sync::Mutex;
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::{Job, JobState};
+use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
 use flockwork_model::schedule::id_of_retry;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::{Fact, Graph, Reach, Row, Work};
 use flockwork_node::work::WorkReader;
-use flockwork_views::ErrorBody;
+use flockwork_views::{ErrorBody, RowView, RowsView};
 
 use crate::app::App;
 use crate::http::errors::ApiError;
@@ -124,28 +123,6 @@ impl<'a> Works<'a> {
     }
 }
 
-/// The tasks of an array after all its retries.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct RowsView {
-    /// One entry for each task of the first array, in the order of their numbers.
-    rows: Vec<RowView>,
-}
-
-/// The run that counts for one task.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct RowView {
-    /// Number of the task.
-    number: u32,
-    /// ID of the job that has the result and the files. Null if it was not created, or has expired.
-    #[schema(value_type = Option<String>)]
-    job: Option<ObjectId>,
-    /// ID of the array of that job, or its own ID if the task was retried alone.
-    #[schema(value_type = String)]
-    source: ObjectId,
-    /// State of that job.
-    state: JobState,
-}
-
 /// List the run that counts for each task
 ///
 /// That is the newest run if it has not ended, else the newest success, else the newest. An array and each array that
@@ -162,6 +139,7 @@ pub(crate) async fn rows(
     if array.kind() != Kind::Array {
         return Err(ApiError::conflict(format!("job {} is no array", array.shown_id())));
     }
+    let versions = super::code_versions::of(&works, &array).await?;
     let view = |row: &Row| {
         let run = row.counted();
         Some(RowView {
@@ -169,6 +147,7 @@ pub(crate) async fn rows(
             job: run.is_stored.then_some(run.job),
             source: run.member,
             state: run.state,
+            code: versions.get(&run.member).copied(),
         })
     };
     let rows = works.rows(&array).await?.iter().filter_map(view).collect();

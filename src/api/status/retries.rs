@@ -6,31 +6,14 @@ use std::sync::Arc;
 use axum::extract::State;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::JobState;
 use flockwork_model::work::Work;
-use serde::Serialize;
+use flockwork_views::RetriedView;
 
 use super::job_index::{IndexedJob, Jobs};
 use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::Query;
 use crate::http::json::Json;
-
-/// A job, or all tasks of an array, after the retries.
-#[derive(Debug, Clone, Copy, Serialize, utoipa::ToSchema)]
-pub(crate) struct RetriedView {
-    /// State of the run that counts, or of all tasks together.
-    pub(super) state: JobState,
-    /// For a single job: ID of the retry that counts.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    run: Option<ObjectId>,
-    /// For an array and for its retries: the tasks of the first array, by the state of the run that counts.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tasks: Option<TaskCounts>,
-    /// Number of tasks or jobs for which a retry counts.
-    retried: u32,
-}
 
 /// The effects of all retries in the index.
 #[derive(Debug, Default)]
@@ -66,9 +49,7 @@ impl Retries {
         for member in work.members() {
             let id = member.fact.id;
             if let (Some(&(tasks, retried)), None) = (arrays.get(&member.first), member.number) {
-                retries
-                    .views
-                    .insert(id, RetriedView { state: state_of(tasks), run: None, tasks: Some(tasks), retried });
+                retries.views.insert(id, RetriedView { state: tasks.state(), run: None, tasks: Some(tasks), retried });
             }
             if member.first != id && members.get(&member.first).is_some_and(|first| first.fact.task_of.is_none()) {
                 retries.continuations.insert(id);
@@ -76,11 +57,6 @@ impl Retries {
         }
         retries
     }
-}
-
-fn state_of(mut tasks: TaskCounts) -> JobState {
-    let states = [JobState::Running, JobState::Pending, JobState::Failed, JobState::Cancelled];
-    states.into_iter().find(|state| *tasks.of(*state) > 0).unwrap_or(JobState::Succeeded)
 }
 
 /// Returns all retries, the jobs that they repeat, and the tasks of both.

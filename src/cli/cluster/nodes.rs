@@ -100,7 +100,7 @@ fn named_resources(node: &NodeView) -> String {
 /// Returns all members as one node sees them, each with the JSON of the answer, and the warnings of that node.
 async fn list(client: &Client) -> Result<(Vec<(NodeView, Value)>, Vec<String>), Failure> {
     let answer = client.nodes().raw().await?;
-    let NodesView { nodes, warnings } = answer.read()?;
+    let NodesView { nodes, warnings, .. } = answer.read()?;
     Ok((nodes.into_iter().zip(answer.into_items("nodes")).collect(), warnings))
 }
 

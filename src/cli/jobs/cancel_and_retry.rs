@@ -321,6 +321,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if let ([old], false) = (samples.as_slice(), is_flow || is_selection) {
         note_newer_retry(&client, old).await;
     }
+    Box::pin(crate::submit::submitted_from::read(session)).await;
     let remarks = args.inputs.store(&client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;
     let (mut new, mut retried_before) = (Vec::new(), 0);

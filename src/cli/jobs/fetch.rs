@@ -7,6 +7,7 @@ mod bulk_lists;
 mod copying;
 mod destination;
 mod follow;
+mod inputs;
 pub(crate) mod named;
 mod parts;
 mod patching;
@@ -240,8 +241,10 @@ impl Source {
 pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut works = Works::new(&client);
-    let named = session.find(&client, &args.job, Intent::Results).await?;
-    let ids = named.with_all_rows(&mut works).await?;
+    // Each run has its own inputs, whereas the results of all runs belong together.
+    let intent = if args.version.inputs { Intent::Output } else { Intent::Results };
+    let named = session.find(&client, &args.job, intent).await?;
+    let ids = if args.version.inputs { named.ids() } else { named.with_all_rows(&mut works).await? };
     let job = client.job(&ids[0]).await?;
     if args.newest && !job.is_schedule() {
         return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
@@ -255,6 +258,9 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         arrived: &RefCell::default(),
         code: &Cell::new(exit::SUCCESS),
     };
+    if args.version.inputs {
+        return Box::pin(fetch.copy_inputs(&job, &ids[1..])).await;
+    }
     if !args.follow {
         return fetch.copy_jobs(&job, &ids[1..]).await.map(|code| named.exit_code(code));
     }

@@ -8,6 +8,7 @@ pub(crate) mod collecting;
 pub(super) mod events;
 pub(super) mod fetch;
 pub(super) mod flow_steps;
+mod history;
 mod last_output;
 pub(super) mod logs;
 mod losses;
@@ -37,6 +38,7 @@ use serde_json::Value;
 
 use self::cancel_and_retry::retry_command;
 use self::flow_steps::{flows_of, is_skipped_within};
+use self::history::History;
 use self::time_spent::TimeOfTasks;
 use super::client::Client;
 use super::client::job_status::show_status;
@@ -96,11 +98,12 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             } else {
                 with_task_names(&client, &job, &job.reason).await
             };
-            let (tasks, in_use, output, retry) = tokio::join!(
+            let (tasks, in_use, output, retry, from) = tokio::join!(
                 usage::sample_tasks(&client, &job),
                 top::present_use(&client, &job),
                 last_output::last_lines(&client, &job),
-                newer_retry_text(&client, &job)
+                newer_retry_text(&client, &job),
+                history::submitted_from(&client, &job)
             );
             let times = time_spent::lines(&job, &tasks).into_iter().map(|line| ("time", line));
             let used = usage::of_tasks(&job, &tasks).into_iter().map(|line| ("used", line));
@@ -111,8 +114,10 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             uses.extend(notes::of_placement(&job).iter().map(|note| ("placement", printable(&note.text).into_owned())));
             uses.extend(thread_hint_of_tasks(&client, &job).await.map(|hint| ("note", hint.to_owned())));
             uses.extend(notes::lines(&job).iter().map(|line| ("warning", printable(line).into_owned())));
+            let has_retries = retry.is_some() || job.retry_of.is_some();
+            let whole = if has_retries { history::with_retries(&client, &job).await } else { None };
             let job = JobView { reason, ..job };
-            print_job(session, &job, &answer.body, &uses)?;
+            print_job(session, &job, &answer.body, &uses, &History { from, whole })?;
             if !output.is_empty() {
                 let heading = session.printer.paint("end of the output", Tone::Faint);
                 session.printer.line(&format!("\n{heading}\n  {}", output.join("\n  ")))?;
@@ -146,11 +151,20 @@ const MAX_RESULT_CHARS: usize = 200;
 /// The width of the longest field name that `job` prints.
 const NAME_WIDTH: usize = 10;
 
-fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, String)]) -> Result<(), Failure> {
+fn print_job(
+    session: &Session,
+    job: &JobView,
+    raw: &Value,
+    uses: &[(&str, String)],
+    history: &History,
+) -> Result<(), Failure> {
     let printer = session.printer;
     let id = |id: Option<ObjectId>| id.map(|id| id.to_string()).unwrap_or_default();
     let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let mut state = printer.paint(job.state.as_str(), Tone::of_job(job.state));
+    if let Some(word) = history.whole.as_ref().and_then(|whole| history::word_after_retry(job.state, whole.state)) {
+        state.push_str(&format!(", {word}"));
+    }
     if job.incomplete {
         state.push_str(", incomplete");
     }
@@ -194,7 +208,8 @@ fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, Strin
         ("job", printable(&job.spec.title()).into_owned()),
         ("input", input.map(|input| shortened(&Row::shown(input), MAX_RESULT_CHARS)).unwrap_or_default()),
         ("state", state),
-        ("reason", printable(&job.reason).into_owned()),
+        ("in all", history.whole.as_ref().map(|whole| whole.text.clone()).unwrap_or_default()),
+        (if history.whole.is_some() { "this run" } else { "reason" }, printable(&job.reason).into_owned()),
         ("group", job.group.clone().unwrap_or_default()),
         ("flow", id(job.flow)),
         ("retry of", id(job.retry_of)),
@@ -203,6 +218,8 @@ fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, Strin
         ("next runs", joined(&job.next_runs)),
         ("submitted", job.submitted_at.to_string()),
         ("person", printable(job.spec.submitted_by.as_deref().unwrap_or_default()).into_owned()),
+        ("from", history.from.as_ref().map(|from| printable(&from.directory).into_owned()).unwrap_or_default()),
+        ("commit", history.from.as_ref().and_then(history::commit_text).unwrap_or_default()),
         ("changed", job.changed.join(", ")),
         ("started", time(job.started_at)),
         ("ended", time(job.ended_at)),

@@ -5,7 +5,7 @@
 mod sheet;
 mod tasks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
 
 use clap::Args;
@@ -14,7 +14,7 @@ use flockwork_model::attempt::Phase;
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_views::{Gap, JobView, ResultView, ResultsView, Word};
+use flockwork_views::{Gap, JobView, ResultView, ResultsView, Word, short_id};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use self::sheet::{Sheet, read_json};
@@ -86,6 +86,8 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     for (task, found) in tasks.iter().zip(&found) {
         sheet.add(task, if let Found::Text(text) = found { Some(text) } else { None });
     }
+    let versions = code_versions(&client, &arrays, &tasks).await?;
+    sheet.add_code(&versions);
     match session.printer.form {
         OutputForm::Json => session.printer.line(&format!("[\n  {}\n]", sheet.json_rows().join(",\n  ")))?,
         OutputForm::Jsonl => session.printer.line(&sheet.json_rows().join("\n"))?,
@@ -102,12 +104,34 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
         note_printed_table(&array.spec);
     }
     note_gaps(&tasks, &found);
+    if let Some(version) = versions.first().map(short_id) {
+        note(&format!(
+            "the rows have run different code. The column `code` names a job for each version: `flockwork job {version}` \
+             shows its commit, and `flockwork fetch {version} --inputs --to DIR` gives its submitter the files"
+        ));
+    }
     losses.report("not read")?;
     // The mark covers the other arrays of a long list.
     if let Some(array) = arrays.last().filter(|array| array.spec.keeps_files()) {
         mark_if_ended(&client, array).await;
     }
     Ok(named.exit_code(if found.contains(&TOO_LARGE) { exit::INCOMPLETE } else { exit::SUCCESS }))
+}
+
+/// Returns the version of each task's code, or nothing if all have the same. Only a node can compare them for a colleague.
+async fn code_versions(client: &Client, arrays: &[JobView], tasks: &[Task]) -> Result<Vec<ObjectId>, Failure> {
+    if !tasks.iter().any(|task| task.is_retry) {
+        return Ok(Vec::new());
+    }
+    let mut by_source = BTreeMap::new();
+    for array in arrays {
+        let rows = client.rows(array.id).await?.rows;
+        by_source.extend(rows.into_iter().filter_map(|row| Some((row.source, row.code?))));
+    }
+    // A run that has just been replaced counts as a version of its own. Nodes of 0.8.0 name no versions at all.
+    let versions: Vec<ObjectId> =
+        tasks.iter().map(|task| *by_source.get(&task.source).unwrap_or(&task.source)).collect();
+    Ok(if !by_source.is_empty() && BTreeSet::from_iter(&versions).len() > 1 { versions } else { Vec::new() })
 }
 
 /// Returns the number of each task of an array, with the job that has its row.

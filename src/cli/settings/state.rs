@@ -285,6 +285,11 @@ impl StateFolder {
         let _ = self.write(SLOW_NODES, &[]);
     }
 
+    /// Returns the time since [`remember_last`](Self::remember_last).
+    pub(crate) fn time_since_last(&self) -> Option<Duration> {
+        self.of_caller().age(LAST_JOB)
+    }
+
     pub(crate) fn time_since_slow_nodes(&self) -> Option<Duration> {
         self.age(SLOW_NODES)
     }

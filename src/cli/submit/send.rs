@@ -74,6 +74,7 @@ pub(crate) async fn submit_all(
 ) -> Result<Vec<SubmittedJob>, Failure> {
     let origin = current_dir::take_origin(&mut specs)?;
     idle_slots::advise(client, &specs).await;
+    Box::pin(super::submitted_from::read(session)).await;
     for spec in &mut specs {
         ensure_key(spec);
     }

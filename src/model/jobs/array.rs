@@ -423,6 +423,12 @@ impl TaskCounts {
         }
     }
 
+    /// The state of the tasks together. It is a success only if all have succeeded.
+    pub fn state(mut self) -> JobState {
+        let states = [JobState::Running, JobState::Pending, JobState::Failed, JobState::Cancelled];
+        states.into_iter().find(|state| *self.of(*state) > 0).unwrap_or(JobState::Succeeded)
+    }
+
     /// The number of all tasks.
     pub fn total(&self) -> u32 {
         self.unfinished().saturating_add(self.ended())
@@ -671,6 +677,7 @@ pub fn template(array: &Spec) -> Spec {
         key: None,
         delay: None,
         total_timeout: None,
+        submitted_from: None,
         ..without_lines
     }
 }

@@ -164,6 +164,7 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
         ..Spec::default()
     };
     allowed.submitter_os_user.clone_from(&spec.submitter_os_user);
+    allowed.submitted_from.clone_from(&spec.submitted_from);
     allowed.hook_scripts.clone_from(&spec.hook_scripts);
     if allowed != (Spec { steps: Vec::new(), ..spec.clone() }) {
         let message = "allows only name, key, env, after, schedule, ttl, durability, on_failure and on_end beside it: \

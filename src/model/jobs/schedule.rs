@@ -272,6 +272,10 @@ const OWN_BITS: u128 = u128::MAX >> 16;
 pub fn run_spec(schedule: &Spec, at: Timestamp) -> Spec {
     let mut spec = Spec { schedule: None, key: None, after: Vec::new(), ..schedule.clone() };
     spec.env.insert(PLANNED_AT.to_owned(), at.to_string());
+    // A run without input files reads the code that the directory has by then.
+    if spec.files_in.is_empty() {
+        spec.forget_commit();
+    }
     spec
 }
 

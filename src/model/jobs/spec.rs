@@ -11,6 +11,7 @@ mod inherited;
 mod nodes;
 pub mod software;
 mod stdin;
+mod submitted_from;
 mod validation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,7 @@ pub use self::cwd_origin::{CWD_ORIGIN_HEADER, CwdOrigin, DirectoryId, DirectoryT
 pub use self::nodes::is_mpi_launcher;
 pub use self::software::Software;
 pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
+pub use self::submitted_from::{SUBMITTED_FROM_HEADER, SubmittedFrom};
 pub use super::driver::{Driver, Pull};
 pub use crate::invalid_field::InvalidField;
 pub use crate::time::MAX_DURATION;
@@ -421,6 +423,10 @@ pub struct Spec {
     /// The name of the token with which the job was submitted. The node sets it. Absent if no token was needed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub submitted_by: Option<String>,
+    /// The directory and the Git commit of the submit. The node copies the field from the header `Flockwork-Submitted-From`,
+    /// and `key` and `cache` do not compare it. For a task, see its array.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub submitted_from: Option<Box<SubmittedFrom>>,
     /// `PATH`, `VIRTUAL_ENV` and `CONDA_PREFIX` of the shell that submitted the job. The job searches this `PATH`
     /// before the `PATH` of its node. `env` overrides all three.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -503,7 +509,7 @@ impl Spec {
 
     /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `cwd_origin`,
     /// `submitter_env`, `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts`, `renews_cache`,
-    /// `avoided_nodes` and `software`.
+    /// `avoided_nodes`, `software` and `submitted_from`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -517,6 +523,7 @@ impl Spec {
             renews_cache: false,
             secret_versions: BTreeMap::new(),
             software: None,
+            submitted_from: None,
             submitter_env: BTreeMap::new(),
             submitter_jobs: Vec::new(),
             submitter_os_user: None,

@@ -11,7 +11,7 @@ use flockwork_model::stored::{DirectoryBody, PACKS_HEADER};
 use flockwork_model::wire::Stream;
 use flockwork_views::{
     BulkView, CHECK_CWD_HEADER, FileListsView, FilesView, LEASE_HEADER, LogsView, MissingView, RemovalView,
-    ResultsView, SpaceView, WITH_JOB_HEADER, Word,
+    ResultsView, RowsView, SpaceView, WITH_JOB_HEADER, Word,
 };
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -31,6 +31,8 @@ pub(crate) enum FileVersion {
     /// Those in the directory of the running attempt.
     Running,
     Checkpoint,
+    /// Those that the job was sent.
+    Inputs,
 }
 
 /// Which part of a job's output is meant. By default, that is all output of the newest attempt so far.
@@ -117,6 +119,7 @@ impl Client {
             FileVersion::Stored { attempt } => request.optional("attempt", attempt),
             FileVersion::Running => request.flag("running", true),
             FileVersion::Checkpoint => request.flag("checkpoint", true),
+            FileVersion::Inputs => request.flag("inputs", true),
         })
     }
 
@@ -145,6 +148,10 @@ impl Client {
     /// For messages to users, because no command prints a large result.
     pub(crate) fn result_path(job: impl Display) -> String {
         format!("/v1/jobs/{job}/result")
+    }
+
+    pub(crate) fn rows(&self, array: ObjectId) -> Call<'_, RowsView> {
+        self.call(Request::get(format!("/v1/jobs/{array}/rows")).with_long_answer())
     }
 
     pub(crate) fn results(&self, jobs: &[ObjectId]) -> Call<'_, ResultsView> {

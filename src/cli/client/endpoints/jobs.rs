@@ -4,13 +4,14 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin};
+use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, SUBMITTED_FROM_HEADER};
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use flockwork_views::{
     BulkView, CHECK_CWD_HEADER, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView,
     SubmittedView, TopView, UsageHistoryView, short_id,
 };
 use reqwest::header::HeaderValue;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
@@ -18,6 +19,7 @@ use crate::client::call::{Call, Download};
 use crate::client::{Client, Request};
 use crate::settings::os_user;
 use crate::settings::state::enclosing_job;
+use crate::submit::submitted_from;
 
 /// How long a node may take to answer a request that can be about many jobs.
 const BULK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,11 +33,7 @@ impl Client {
     /// Like [`submit`](Self::submit), for jobs that start in the current directory. If it `is_required`, the
     /// request is refused if no node has it.
     pub(crate) fn submit_from<T>(&self, specs: &Value, origin: &CwdOrigin, is_required: bool) -> Call<'_, T> {
-        let mut request = submit_request(specs);
-        if let Ok(origin) = serde_json::to_string(origin) {
-            // JSON allows the character DEL in a path, but a header does not.
-            request = request.header(CWD_ORIGIN_HEADER, origin.replace('\x7f', "\\u007f"));
-        }
+        let request = with_json_header(submit_request(specs), CWD_ORIGIN_HEADER, Some(origin));
         self.call(if is_required { request.header(CHECK_CWD_HEADER, true) } else { request })
     }
 
@@ -84,12 +82,12 @@ impl Client {
     }
 
     pub(crate) fn retry(&self, job: impl Display, key: &str) -> Call<'_, SubmittedView> {
-        self.call(Request::post(format!("/v1/jobs/{job}/retry"), Freely)).with_key(key).patient()
+        self.call(from_here(Request::post(format!("/v1/jobs/{job}/retry"), Freely))).with_key(key).patient()
     }
 
     /// `body` has the jobs, and the changes for all of them. With one key, each job is retried only once.
     pub(crate) fn retry_many(&self, body: &Value, key: &str) -> Call<'_, BulkView> {
-        self.call(Request::post("/v1/jobs/retry", Freely).json(body)).with_key(key).patient()
+        self.call(from_here(Request::post("/v1/jobs/retry", Freely)).json(body)).with_key(key).patient()
     }
 
     pub(crate) fn update(&self, job: impl Display, values: &Value) -> Call<'_, JobView> {
@@ -148,7 +146,7 @@ fn advice_if_lost(body: &Value) -> String {
 }
 
 fn submit_request(body: &Value) -> Request {
-    let mut request = Request::post("/v1/jobs", Freely).json(body).patient();
+    let mut request = from_here(Request::post("/v1/jobs", Freely)).json(body).patient();
     request.advice_if_lost = Some(advice_if_lost(body));
     let user = os_user::user();
     if HeaderValue::from_str(&user).is_ok() {
@@ -158,6 +156,16 @@ fn submit_request(body: &Value) -> Request {
         request = request.header(JOB_HEADER, job);
     }
     request
+}
+
+fn from_here(request: Request) -> Request {
+    with_json_header(request, SUBMITTED_FROM_HEADER, submitted_from::known())
+}
+
+fn with_json_header(request: Request, name: &'static str, value: Option<&impl Serialize>) -> Request {
+    let Some(json) = value.and_then(|value| serde_json::to_string(value).ok()) else { return request };
+    // JSON allows the character DEL in a path, but a header does not.
+    request.header(name, json.replace('\x7f', "\\u007f"))
 }
 
 fn services_request(name: Option<&str>) -> Request {

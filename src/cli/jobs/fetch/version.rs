@@ -31,6 +31,9 @@ pub(super) struct Version {
     /// Copy the newest checkpoint, as the file or directory `checkpoint`
     #[arg(long)]
     pub(super) checkpoint: bool,
+    /// Copy the files that the job was sent, into an empty directory. The id of a first run gives those before a retry
+    #[arg(long, conflicts_with_all = ["follow", "flow", "newest"])]
+    pub(super) inputs: bool,
     /// Copy only the files of this attempt
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     attempt: Option<u32>,
@@ -62,6 +65,7 @@ impl Version {
         match (self.running, self.checkpoint) {
             (true, _) => client.files(job, FileVersion::Running).within(LIVE_FILES_TIMEOUT),
             (_, true) => client.files(job, FileVersion::Checkpoint).within(LIST_TIMEOUT),
+            _ if self.inputs => client.files(job, FileVersion::Inputs).within(LIST_TIMEOUT),
             _ => client.files(job, FileVersion::Stored { attempt: self.attempt }).within(LIST_TIMEOUT),
         }
     }
@@ -70,7 +74,7 @@ impl Version {
     pub(super) fn content<'a>(self, client: &'a Client, job: ObjectId, path: &str, file: FileRef) -> Download<'a> {
         if self.checkpoint && path == "checkpoint" && file.size <= MAX_CHECKPOINT_BYTES {
             client.checkpoint(job)
-        } else if self.running || self.checkpoint {
+        } else if self.running || self.checkpoint || self.inputs {
             client.stored_file(file.id)
         } else {
             client.file(job, path, self.attempt)
@@ -79,7 +83,7 @@ impl Version {
 
     /// The pack that has the file at `path`.
     pub(super) fn pack<'a>(self, client: &'a Client, job: ObjectId, path: &str, pack: FileRef) -> Download<'a> {
-        if self.running || self.checkpoint {
+        if self.running || self.checkpoint || self.inputs {
             self.content(client, job, path, pack)
         } else {
             client.pack(job, path, self.attempt)
@@ -89,7 +93,12 @@ impl Version {
     /// Says why there is nothing to copy.
     pub(super) fn nothing_in(self, job: &JobView) -> Failure {
         let (id, short) = (job.shown_id(), job.short_id());
-        let (what, hint) = if self.checkpoint {
+        let (what, hint) = if self.inputs {
+            let hint = format!(
+                "only --sync, --project, --in and --data send files; `flockwork job {short}` shows its directory"
+            );
+            ("was sent no such files", hint)
+        } else if self.checkpoint {
             ("has no such files in a checkpoint", "a job saves one with `flockwork pod checkpoint FILE`".to_owned())
         } else if self.running {
             ("has written no such files yet", format!("`flockwork exec {short} -- ls` lists its directory"))

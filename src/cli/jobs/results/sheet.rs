@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use flockwork_model::array::Row;
+use flockwork_model::id::ObjectId;
+use flockwork_views::short_id;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -16,6 +18,9 @@ use crate::output::render::{OutputForm, Printer, printable};
 
 /// The columns that every table has. The inputs follow the first one.
 const OWN_COLUMNS: [&str; 4] = ["task", "state", "reused", "seconds"];
+
+/// Follows the own columns if the rows have run several versions of the code.
+const CODE_COLUMN: &str = "code";
 
 /// Deeper objects stay JSON in their cells.
 const MAX_DEPTH: usize = 8;
@@ -82,6 +87,8 @@ impl Columns {
 #[derive(Debug, Default)]
 pub(super) struct Sheet {
     own: Vec<[String; 4]>,
+    /// A cell for each row, or none at all.
+    code: Vec<String>,
     inputs: Columns,
     results: Columns,
 }
@@ -104,16 +111,28 @@ impl Sheet {
         self.results.add("result", result.as_deref());
     }
 
+    /// Adds the column with the version of each row's code.
+    pub(super) fn add_code(&mut self, versions: &[ObjectId]) {
+        self.code = versions.iter().map(|version| Value::from(short_id(version)).to_string()).collect();
+    }
+
     fn header(&self) -> Vec<String> {
         let [task, others @ ..] = OWN_COLUMNS.map(str::to_owned);
-        let mut taken = OWN_COLUMNS.map(str::to_owned).into();
+        let code = self.code.first().map(|_| CODE_COLUMN.to_owned());
+        let mut taken = OWN_COLUMNS.map(str::to_owned).into_iter().chain(code.clone()).collect();
         let inputs = self.inputs.unique_names("input", &mut taken);
-        [task].into_iter().chain(inputs).chain(others).chain(self.results.unique_names("result", &mut taken)).collect()
+        [task]
+            .into_iter()
+            .chain(inputs)
+            .chain(others)
+            .chain(code)
+            .chain(self.results.unique_names("result", &mut taken))
+            .collect()
     }
 
     fn rows(&self) -> impl Iterator<Item = impl Iterator<Item = &str>> {
         self.own.iter().enumerate().map(|(at, [task, others @ ..])| {
-            let others = others.iter().map(String::as_str);
+            let others = others.iter().chain(self.code.get(at)).map(String::as_str);
             [task.as_str()].into_iter().chain(self.inputs.cells(at)).chain(others).chain(self.results.cells(at))
         })
     }
@@ -183,7 +202,9 @@ mod tests {
         let mut sheet = Sheet::default();
         for (number, (input, result)) in (1..).zip(rows) {
             let (id, input) = (String::new(), Some((*input).to_owned()));
-            sheet.add(&Task { number, id, input, state: JobState::Failed, job: None, is_retry: false }, *result);
+            let task =
+                Task { number, id, input, state: JobState::Failed, job: None, is_retry: false, source: ObjectId(0) };
+            sheet.add(&task, *result);
         }
         sheet
     }

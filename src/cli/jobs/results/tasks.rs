@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use flockwork_model::file::listed;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::work::{Reach, Row};
 use flockwork_views::JobView;
@@ -23,6 +24,8 @@ pub(super) struct Task {
     /// `None` if the task was not created, or has expired.
     pub(super) job: Option<JobView>,
     pub(super) is_retry: bool,
+    /// The array of that job, or the job itself if the task was retried alone.
+    pub(super) source: ObjectId,
 }
 
 /// Returns all tasks of an array. If it is a retry, these are the tasks of the first array.
@@ -59,6 +62,7 @@ pub(super) async fn tasks_of(works: &mut Works<'_>, named: &JobView, needs_files
             state: run.state,
             job: jobs.remove(&run.job).or_else(|| works.job(run.job).cloned()),
             is_retry: row.runs().first() != Some(run),
+            source: run.member,
         })
     };
     Ok(rows.iter().filter_map(task_of).collect())

@@ -5,9 +5,10 @@ use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 
 use crate::output::render::note;
+use crate::submit::git_command::git_command;
 
 const LIST_IGNORED: &str = "ls-files -z --others --ignored --exclude-standard";
 
@@ -66,9 +67,5 @@ fn skips_new_directories(dir: &Path) -> bool {
 }
 
 fn git(dir: &Path, arguments: &str) -> std::io::Result<Output> {
-    let mut git = Command::new("git");
-    // The settings of a downloaded repository could name any program as the monitor.
-    git.args(["-c", "core.fsmonitor="]).args(arguments.split(' ')).current_dir(dir);
-    // In a hook of Git, these describe the repository of that hook.
-    git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE").output()
+    git_command(dir, arguments).output()
 }

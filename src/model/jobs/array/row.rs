@@ -1,5 +1,6 @@
 //! `Row` reads and writes the input of a task that comes from a table: a JSON object with a field for each column.
 
+use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 
 use serde::de::{MapAccess, Visitor};
@@ -21,6 +22,13 @@ impl Row {
     pub fn line_of<'a>(cells: impl Iterator<Item = (&'a str, &'a str)>) -> String {
         let fields = cells.map(|(name, text)| format!("{}:{}", Value::from(name), Value::from(text)));
         format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
+    }
+
+    /// Returns the line without the other columns. Of two fields with one name, only the first one counts.
+    pub fn line_with_only(&self, mut columns: BTreeSet<&str>) -> String {
+        let kept = self.0.iter().filter(|(name, _)| columns.remove(name.as_str()));
+        let fields: Vec<String> = kept.map(|(name, value)| format!("{}:{value}", Value::from(name.as_str()))).collect();
+        format!("{{{}}}", fields.join(","))
     }
 
     /// The text in a column.
@@ -77,5 +85,7 @@ mod tests {
         assert_eq!(Row::shown(&line), "seed=007 a \"b\"=x\ny");
         assert_eq!(Row::parse(r#"{"lr": 1.50e-3}"#).unwrap().get("lr").unwrap(), "1.50e-3");
         assert_eq!(Row::shown("{plain"), "{plain");
+        let row = Row::parse(r#"{"key": "secret", "lr": 1.50, "lr": "unused"}"#).unwrap();
+        assert_eq!(row.line_with_only(["lr"].into()), r#"{"lr":1.50}"#);
     }
 }

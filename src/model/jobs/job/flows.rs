@@ -30,6 +30,9 @@ impl Job {
             if let Some(user) = &flow.submitter_os_user {
                 spec.submitter_os_user = Some(user.clone());
             }
+            if flow.submitted_from.is_some() {
+                spec.submitted_from.clone_from(&flow.submitted_from);
+            }
             let key = spec.key.get_or_insert_with(|| format!("{}/{position}", self.id)).clone();
             let id = spec.in_its_queue(spec.id_with_key(&key));
             ids.insert(&*step.name, id);

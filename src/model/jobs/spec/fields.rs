@@ -157,6 +157,7 @@ classify! {
     steps              YES      YES      NO       YES      YES      YES      YES;
     stop_grace         NO       YES      NO       YES      YES      YES      YES;
     submitted_by       YES      YES      NO       YES      YES      YES      YES;
+    submitted_from     NO       NO       NO       YES      YES      YES      YES, since 8;
     submitter_env      YES      YES      YES      YES      YES      YES      YES;
     submitter_jobs     NO       NO       NO       YES      YES      YES      YES;
     submitter_os_user  NO       NO       NO       YES      YES      YES      YES;

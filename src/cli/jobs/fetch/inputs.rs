@@ -1,0 +1,94 @@
+//! `fetch --inputs` copies the files that a job was sent, so that the user can inspect or repeat it.
+//!
+//! The directory must be empty. So nothing is overwritten, no two versions mix, and hidden files can do no harm.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use flockwork_model::stored::{Contents, TimeOrder};
+use flockwork_views::{JobView, short_id};
+
+use super::copying::Wanted;
+use super::destination::Destination;
+use super::placing::Placer;
+use super::selection::select;
+use super::{Fetch, Source, cannot_write, files_of, print_path};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::render::{note, printable};
+use crate::submit::input_files::progress_bar;
+
+/// The name of the file that gets the standard input.
+const STDIN_FILE: &str = "flockwork-stdin";
+
+impl Fetch<'_> {
+    /// Copies the inputs of `job`, and of the further arrays of its list.
+    pub(super) async fn copy_inputs(self, job: &JobView, further: &[String]) -> Outcome {
+        let (id, to) = (job.short_id(), self.args.to.as_path());
+        if !job.spec.steps.is_empty() {
+            return Err(Failure::new(Kind::Refused, format!("{id} is a flow, and only its steps have inputs"))
+                .with_hint(format!("name a step; `flockwork ps {id}` lists them")));
+        }
+        if to.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+            return Err(Failure::usage(format!("--inputs needs an empty directory, but `{}` is not", to.display()))
+                .with_hint(format!("name a new one, such as `--to inputs-{id}`")));
+        }
+        let mut sources = vec![Source::of(job, self.args.version)];
+        for array in further {
+            sources.push(Source::of(&self.client.job(array).await?, self.args.version));
+        }
+        let mut all = Contents::default();
+        for source in &sources {
+            let (list, _) = files_of(self.client, source, false).await?;
+            let conflict = |path| Failure::new(Kind::Refused, format!("the arrays got different files `{path}`"));
+            all.merge(&list.contents, &mut BTreeSet::new()).map_err(conflict)?;
+        }
+        let stdin = job.spec.stdin.as_ref().filter(|_| self.args.paths.is_empty());
+        if !self.args.paths.is_empty() {
+            select(&self.args.paths, std::slice::from_mut(&mut all.tree))?;
+        }
+        for (path, source) in &job.spec.files_from {
+            let (path, source) = (printable(path), short_id(source));
+            note(&format!(
+                "not copied: `{path}`, which has the files of job {source}; `flockwork fetch {source}` copies them"
+            ));
+        }
+        if all.tree.entries() == 0 && stdin.is_none() {
+            return Err(self.args.version.nothing_in(job));
+        }
+        if job.retry_of.is_some() {
+            note(&format!("these are the inputs of the retry {id}; the id of an earlier run gives the earlier ones"));
+        }
+        self.write_inputs(job, &sources, &all, to).await?;
+        if let Some(stdin) = stdin {
+            let path = to.join(STDIN_FILE);
+            let written =
+                std::fs::File::create_new(&path).and_then(|mut file| std::io::Write::write_all(&mut file, &stdin.0));
+            written.map_err(|error| cannot_write(&path, &error))?;
+            print_path(self.session, &path)?;
+        }
+        Ok(exit::SUCCESS)
+    }
+
+    async fn write_inputs(self, job: &JobView, sources: &[Source], all: &Contents, to: &Path) -> Result<(), Failure> {
+        let (newest, now) = (all.times.values().copied().max().unwrap_or_default(), std::time::SystemTime::now());
+        // Stored files are read by their ids, so any source serves.
+        let files = all.tree.files.iter().map(|(name, file)| Wanted {
+            source: &sources[0],
+            name: name.clone(),
+            path: name.clone(),
+            place: all.places.get(&file.id).copied(),
+            is_unstored: false,
+            modified: all.times.get(name).map(|rank| TimeOrder::time_of(*rank, newest, now)),
+        });
+        let destination =
+            Destination::open(to, &all.tree.attributes.directories).map_err(|error| cannot_write(to, &error))?;
+        let bar = progress_bar(all.tree.files.values().map(|file| file.size).sum());
+        let arrived = Placer::new(job, sources, destination, to).write(self, &all.tree, files.collect(), &bar).await?;
+        bar.finish_and_clear();
+        for path in &arrived.paths {
+            print_path(self.session, &to.join(path))?;
+        }
+        // The usual hint names `retry`, which cannot make an input again.
+        arrived.check(self.losses).map_err(|failure| Failure { hint: None, ..failure })
+    }
+}
