@@ -274,7 +274,7 @@ enum ClusterCommand {
     /// Print a configuration with which curl can use the cluster
     #[command(after_help = help::curl_config())]
     CurlConfig,
-    /// Print addresses, token and certificates as JSON; only the Python package needs this command
+    /// Print the way to the nodes as JSON; only the Python package needs this command
     #[command(hide = true)]
     ClientConfig,
     /// Simulate a network partition between these nodes and all others

@@ -20,6 +20,8 @@ use serde_json::json;
 use crate::add::{ssh, ssh_login};
 use crate::client::Client;
 use crate::client::job_list::JOBS_PATH;
+use crate::client::known_nodes::is_loopback;
+use crate::client::shared_ssh::SharedSsh;
 use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::question;
@@ -27,6 +29,7 @@ use crate::output::render::{OutputForm, note, printable};
 use crate::session::Session;
 use crate::settings::config::{Setting, Source};
 use crate::settings::login::{Login, TOKEN_VARIABLE};
+use crate::settings::ssh_hosts::SshHosts;
 
 /// How long a command waits for a node that revokes the token of this machine.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -137,11 +140,20 @@ pub(crate) async fn logout(session: &Session) -> Outcome {
     if let Some(token) = session.state.own_login() {
         revoke(&token).await;
     }
-    forget(session)
+    forget(session).await
 }
 
 /// Removes the login from this machine.
-pub(crate) fn forget(session: &Session) -> Outcome {
+pub(crate) async fn forget(session: &Session) -> Outcome {
+    if let Some(token) = session.state.login() {
+        for (_, host) in SshHosts::read(token.cluster).hosts {
+            if let Ok(shared) = SharedSsh::to(&host) {
+                shared.close().await;
+            }
+        }
+        // A login with a token alone has no hosts.
+        let _ = SshHosts::remove(token.cluster);
+    }
     let removed = session.state.remove_login();
     removed.map_err(|error| Failure::internal(format!("cannot remove the token: {error}")))?;
     note("logged out");
@@ -251,11 +263,7 @@ fn explain_loopback(addresses: &str) {
     note(&format!(
         "  start it with `--http {open}` (a service: `flockwork node --install --http {open}`), and create the token again"
     ));
-    note(&format!("  or keep a tunnel open on the other machine: ssh -N -L {local}:{local} {host}"));
-}
-
-fn is_loopback(address: &str) -> bool {
-    address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+    note(&format!("  or, for yourself, log in through SSH on the other machine: flockwork login --ssh {host}"));
 }
 
 pub(crate) async fn curl_config(session: &Session) -> Outcome {
@@ -267,7 +275,7 @@ pub(crate) async fn curl_config(session: &Session) -> Outcome {
         )));
     };
     let certificates = certificates(session, login).await?;
-    let hashes = certificates.iter().map(|(_, certificate)| key_hash(certificate));
+    let hashes = certificates.iter().map(|certificate| key_hash(certificate));
     let hashes: Result<BTreeSet<_>, _> = hashes.collect();
     let hashes = hashes.map_err(|error| Failure::internal(format!("a certificate is invalid: {error}")))?;
     let keys: Vec<String> =
@@ -287,8 +295,8 @@ pub(crate) async fn curl_config(session: &Session) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// Returns the addresses and certificates of all nodes that answer over HTTPS.
-async fn certificates(session: &Session, login: &Login) -> Result<Vec<(String, Vec<u8>)>, Failure> {
+/// Returns the certificates of all nodes that answer directly, over HTTPS.
+async fn certificates(session: &Session, login: &Login) -> Result<Vec<Vec<u8>>, Failure> {
     let nodes = members(&session.client()?).await?;
     // A loopback address is that of this machine only if the whole cluster is here.
     let is_here = session.addresses.value.iter().all(|address| is_loopback(address.trim_start_matches("https://")));
@@ -298,32 +306,28 @@ async fn certificates(session: &Session, login: &Login) -> Result<Vec<(String, V
     for address in addresses {
         let address = format!("https://{address}");
         match Client::new(std::slice::from_ref(&address), Some(login))?.certificate().await {
-            Ok(certificate) => certificates.push((address, certificate)),
+            Ok(certificate) => certificates.push(certificate),
             Err(why) => note(&format!("left out {}: {why}", printable(&address))),
         }
     }
     if certificates.is_empty() {
-        return Err(Failure::new(Kind::Unreachable, "no node has answered over https"));
+        return Err(Failure::new(Kind::Unreachable, "no node has answered over https")
+            .with_hint("curl needs a direct connection to a node"));
     }
     Ok(certificates)
 }
 
-/// Prints what a client in another language needs to reach the same nodes as this command line: their addresses, the
-/// token for `https://` addresses, and the certificates to accept there.
+/// Prints how a client in another language reaches the same nodes as this command line: their addresses, or else one address
+/// with the Unix socket that leads there through SSH.
 pub(crate) async fn client_config(session: &Session) -> Outcome {
-    let mut addresses = session.client()?.bases();
-    let (mut token, mut certificates) = (None, Vec::new());
-    if let Some(login) = session.login.as_ref().filter(|_| addresses.iter().any(|base| base.starts_with("https://"))) {
-        token = Some(login.token.to_header());
-        for (address, certificate) in self::certificates(session, login).await? {
-            certificates.push(data_encoding::BASE64.encode(&certificate));
-            if !addresses.contains(&address) {
-                addresses.push(address);
-            }
-        }
-        keep_output_private();
+    let client = session.client()?;
+    if client.knows_ssh_hosts() {
+        client.nodes().await?;
     }
-    let config = json!({"addresses": addresses, "token": token, "certificates": certificates});
+    let config = match client.ssh_socket() {
+        Some((address, socket)) => json!({"addresses": [address], "socket": socket}),
+        None => json!({"addresses": client.bases()}),
+    };
     session.printer.line(&config.to_string())?;
     Ok(exit::SUCCESS)
 }

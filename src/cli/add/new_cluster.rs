@@ -3,12 +3,10 @@
 //! - No host changes before all have named their cluster, and the user has agreed to lose another login.
 //! - The id of the cluster is stored here before its first node starts, so a [`repeat`] finds it after any interruption.
 //! - The founding invite never ends, so no machine keeps it: the first host gets an ordinary invite afterwards.
-//! - The login names the addresses at which nodes have accepted the token from this machine.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use flockwork_io::keys::found_cluster;
-use flockwork_io::node_options::DEFAULT_CLUSTER_PORT;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -18,7 +16,7 @@ use super::host::Host;
 use super::messages::{InstallRequest, Membership, RunningNode, Survey};
 use super::program::Program;
 use super::repeat::{self, NamedHosts};
-use super::ssh_login::find_address;
+use super::ssh_login::{reach, remember_host};
 use crate::access::login::{self, client_with};
 use crate::client::known_nodes::MAX_ADDRESSES;
 use crate::output::error::{Failure, Kind};
@@ -204,7 +202,8 @@ impl Founding<'_> {
             return Ok(token);
         }
         let token = host.admin_token().await?;
-        Ok(Token { addresses: vec![self.reach(&host.name, node, &token).await?], ..token })
+        let address = reach((host.name.as_str(), &self.args.ssh_options), http_of(node)?, &token).await?;
+        Ok(Token { addresses: vec![address], ..token })
     }
 
     /// Adds the hosts, and returns the addresses for the login.
@@ -222,7 +221,8 @@ impl Founding<'_> {
             host.close().await;
             let mut address = None;
             if let Ok(node) = &mut result {
-                match self.reach(&name, node, token).await {
+                let host = (name.as_str(), self.args.ssh_options.as_slice());
+                match async { remember_host(host, http_of(node)?, token).await }.await {
                     Ok(reached) => address = Some(reached),
                     Err(failure) => {
                         node.warnings.push(format!("the login depends on the other hosts: {}", failure.message));
@@ -246,19 +246,10 @@ impl Founding<'_> {
         }
         Ok(addresses)
     }
+}
 
-    /// Returns an address at which the node accepts the token.
-    async fn reach(&self, host: &str, node: &RunningNode, token: &Token) -> Result<String, Failure> {
-        let http = node.http.ok_or_else(|| Failure::internal("the node has no address for clients"))?;
-        let other_port = node.cluster.map_or(DEFAULT_CLUSTER_PORT, |address| address.port());
-        find_address((host, &self.args.ssh_options), http, token).await.map_err(|failure| {
-            failure.with_hint(format!(
-                "open TCP port {} in the firewall of each host, and for the other nodes TCP and UDP port {other_port}. \
-                 flockwork connects to the hosts directly, and cannot use your SSH jump host",
-                http.port()
-            ))
-        })
-    }
+fn http_of(node: &RunningNode) -> Result<SocketAddr, Failure> {
+    node.http.ok_or_else(|| Failure::internal("the node has no address for clients"))
 }
 
 /// Returns the token if a node answers, and lets it do what only the role `admin` may.

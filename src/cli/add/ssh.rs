@@ -18,8 +18,10 @@ use tokio::time::timeout;
 
 use super::messages::{InstallAnswer, MARKER, Request};
 use super::program::{HostFacts, Program};
+use crate::client::shared_ssh::{SharedSsh, has_terminal};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
+use crate::settings::ssh_hosts::SshHost;
 
 /// The script for `sh` on the host. The login shell reads it first, and may be fish or csh. So it is sent as one line in
 /// single quotes, and has no single quote, backslash or exclamation mark.
@@ -162,10 +164,23 @@ pub(super) struct Connection {
 impl Connection {
     /// Logs in, and returns what the host reports about itself.
     pub(super) async fn open(host: &str, options: &[String], prompts: Prompts) -> Result<(Self, HostFacts), Failure> {
+        let no_shell = |failure: Failure| failure.with_hint(format!("`ssh {host}` must give you a shell"));
         let batch_mode = (prompts == Prompts::Forbidden).then_some("BatchMode=yes");
         let mut command = Command::new("ssh");
         for option in batch_mode.into_iter().chain(options.iter().map(String::as_str)).chain(SSH_OPTIONS) {
             command.args(["-o", option]);
+        }
+        // Later commands may need this connection, and the user should answer only once.
+        if let Ok(shared) = SharedSsh::to(&SshHost::new(host, options)) {
+            if prompts == Prompts::Allowed && has_terminal() {
+                shared
+                    .open()
+                    .await
+                    .map_err(|error| no_shell(Failure::new(Kind::Failed, format!("cannot log in: {error}"))))?;
+            }
+            if let Some(control) = shared.control().await {
+                command.arg("-S").arg(control);
+            }
         }
         command.args(["-o", "RemoteCommand=none", "-T", "--", host]);
         command.arg(format!("exec sh -c '{}'", SCRIPT.replace('\n', " ")));
@@ -180,8 +195,7 @@ impl Connection {
         let error_reader = tokio::spawn(collect_errors(BufReader::new(stderr), Arc::clone(&errors)));
         let mut connection =
             Self { input: ssh.stdin.take(), ssh, output: BufReader::new(output), errors, error_reader };
-        let facts = connection.receive("cannot log in").await;
-        let facts = facts.map_err(|failure| failure.with_hint(format!("`ssh {host}` must give you a shell")))?;
+        let facts = connection.receive("cannot log in").await.map_err(no_shell)?;
         *connection.errors.lock() = ErrorLines::default();
         Ok((connection, HostFacts::parse(&facts)))
     }

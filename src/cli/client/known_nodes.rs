@@ -94,7 +94,7 @@ fn renewed(known: &[String], answered: Option<usize>, live: &[SocketAddr]) -> Ve
     all
 }
 
-fn is_loopback(address: &str) -> bool {
+pub(crate) fn is_loopback(address: &str) -> bool {
     address_in(address).parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
 }
 

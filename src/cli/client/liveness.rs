@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{CONNECT_TIMEOUT, Client, STALL_TIMEOUT, crowding};
+use super::{CONNECT_TIMEOUT, Client, STALL_TIMEOUT, crowding, ssh_routes};
 
 /// The signs of life of the nodes, by their base URLs.
 #[derive(Debug, Default)]
@@ -52,7 +52,8 @@ impl Client {
 
     pub(super) fn is_alive(&self, base: &str) -> BoxFuture<'static, bool> {
         let asking = self.pool_for(base).get(format!("{base}/livez"));
-        let asking = asking.timeout(crowding::limit_for(base, CONNECT_TIMEOUT)).send();
+        let factor = if self.ssh_pool(base).is_some() { ssh_routes::PATIENCE_FACTOR } else { 1 };
+        let asking = asking.timeout(crowding::limit_for(base, CONNECT_TIMEOUT) * factor).send();
         asking.map(|asked| asked.is_ok_and(|answer| answer.status().is_success())).boxed()
     }
 }

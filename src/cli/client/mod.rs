@@ -9,6 +9,7 @@
 //!   That cannot protect the first read, so a node keeps its client if a single connection breaks.
 //! - With a token, requests go over HTTPS to nodes of the token's cluster (`login`). Without one, they go over HTTP to
 //!   nodes of this machine, or to insecure nodes.
+//! - If no node can be reached directly, requests take the [`ssh_routes`] of the login.
 //! - Every wait has a timeout: for a connection, for an answer, and for any node at all. If a node sends nothing for
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 //! - The exception is a command that was typed at a prompt. It waits until an [`outage`] of the network is over.
@@ -34,7 +35,9 @@ mod relay;
 mod request;
 mod reserved_port;
 pub(super) mod seen;
+pub(super) mod shared_ssh;
 mod slow_notice;
+mod ssh_routes;
 pub(super) mod task_names;
 mod tunnel;
 pub(super) mod waiting;
@@ -70,8 +73,10 @@ use self::known_nodes::StoredLogin;
 use self::liveness::Liveness;
 use self::request::{Request, RetrySafety};
 use self::seen::Seen;
+use self::ssh_routes::SshRoutes;
 use super::output::error::{Failure, Kind};
 use super::settings::login::Login;
+use super::settings::ssh_hosts::Way;
 use super::settings::state::StateFolder;
 
 /// How long a node may take to accept a connection.
@@ -103,6 +108,7 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration
 struct Pools {
     usual: reqwest::Client,
     for_slow_nodes: Arc<OnceLock<Option<reqwest::Client>>>,
+    ssh: Option<Arc<SshRoutes>>,
 }
 
 fn http_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
@@ -175,7 +181,11 @@ impl Client {
         let authorization = authorization.transpose().map_err(|error: header::InvalidHeaderValue| internal(&error))?;
         let http = http_builder(tls.clone()).build().map_err(|error| internal(&error))?;
         Ok(Self {
-            http: Pools { usual: http, for_slow_nodes: Arc::default() },
+            http: Pools {
+                usual: http,
+                for_slow_nodes: Arc::default(),
+                ssh: login.and_then(|_| SshRoutes::of(cluster)),
+            },
             tls,
             bases,
             authorization,
@@ -240,11 +250,14 @@ impl Client {
         answers.any(std::future::ready).await
     }
 
-    fn pool_for(&self, base: &str) -> &reqwest::Client {
+    fn pool_for(&self, base: &str) -> reqwest::Client {
+        if let Some(pool) = self.ssh_pool(base) {
+            return pool;
+        }
         let build =
             || http_builder(self.tls.clone()).connect_timeout(CONNECT_TIMEOUT * crowding::PATIENCE_FACTOR).build().ok();
         let patient = crowding::is_slow(base).then(|| self.http.for_slow_nodes.get_or_init(build).as_ref());
-        patient.flatten().unwrap_or(&self.http.usual)
+        patient.flatten().unwrap_or(&self.http.usual).clone()
     }
 
     /// The future is boxed, because it is large and nearly every future of a command contains it.
@@ -316,50 +329,61 @@ impl Client {
         let mut waited = Duration::ZERO;
         let (mut is_broken_upload, mut may_have_arrived) = (false, false);
         let mut may_reconnect = self.bases.len() > 1;
-        loop {
+        'round: loop {
             let tried_at = Instant::now();
             let preferred = self.preferred.load(Ordering::Relaxed);
             let mut errors = Vec::new();
-            let mut untried: Vec<usize> = (preferred..self.bases.len()).chain(0..preferred).collect();
             // A node that has answered needs no race.
             let mut proven = self.has_answer.load(Ordering::Relaxed).then_some(preferred);
-            while let Some((at, outcome)) =
-                self.try_next(request, proven.take(), &mut untried, &mut errors, &attempt).await
-            {
-                let base = &self.bases[at];
-                may_have_arrived |= matches!(outcome, Err(AddressError::Lost(_)));
-                match outcome {
-                    Ok(answer) => {
-                        outage::handle_answer(base);
-                        self.preferred.store(at, Ordering::Relaxed);
-                        if !self.has_answer.swap(true, Ordering::Relaxed) {
-                            self.learn_nodes(at).boxed_local().await;
+            let ways = self.ways();
+            for way in ways {
+                self.take_way(*way);
+                let mut untried: Vec<usize> = (preferred..self.bases.len()).chain(0..preferred).collect();
+                while let Some((at, outcome)) =
+                    self.try_next(request, proven.take(), &mut untried, &mut errors, &attempt).await
+                {
+                    let base = &self.bases[at];
+                    may_have_arrived |= matches!(outcome, Err(AddressError::Lost(_)));
+                    match outcome {
+                        Ok(answer) => {
+                            outage::handle_answer(base);
+                            self.remember_way(base);
+                            self.preferred.store(at, Ordering::Relaxed);
+                            if !self.has_answer.swap(true, Ordering::Relaxed) {
+                                self.learn_nodes(at).boxed_local().await;
+                            }
+                            return Ok(answer);
                         }
-                        return Ok(answer);
+                        // Another try would store only the rest of the pipe.
+                        Err(error @ (AddressError::Lost(_) | AddressError::Busy(..))) if request.reads_pipe() => {
+                            let failure = no_answer_failure(vec![(base.as_str(), error)], false, None);
+                            return Err(failure.with_hint("a pipe can be read only once: try again, or name a file"));
+                        }
+                        Err(AddressError::Lost(why)) if request.repeat == RetrySafety::OnlyIfUnsent => {
+                            let message = format!("{base} received the request, but its answer was lost ({why})");
+                            return Err(Failure::new(Kind::Unreachable, message).with_hint(
+                                "the request may have been carried out: see `flockwork ps` and `flockwork nodes`",
+                            ));
+                        }
+                        Err(AddressError::Lost(why))
+                            if may_reconnect && !matches!(why, Breakdown::TimedOut | Breakdown::Stalled) =>
+                        {
+                            may_reconnect = false;
+                            proven = Some(at);
+                        }
+                        Err(error) => errors.push((base.as_str(), error)),
                     }
-                    // Another try would store only the rest of the pipe.
-                    Err(error @ (AddressError::Lost(_) | AddressError::Busy(..))) if request.reads_pipe() => {
-                        let failure = no_answer_failure(vec![(base.as_str(), error)], false, None);
-                        return Err(failure.with_hint("a pipe can be read only once: try again, or name a file"));
-                    }
-                    Err(AddressError::Lost(why)) if request.repeat == RetrySafety::OnlyIfUnsent => {
-                        let message = format!("{base} received the request, but its answer was lost ({why})");
-                        return Err(Failure::new(Kind::Unreachable, message).with_hint(
-                            "the request may have been carried out: see `flockwork ps` and `flockwork nodes`",
-                        ));
-                    }
-                    Err(AddressError::Lost(why))
-                        if may_reconnect && !matches!(why, Breakdown::TimedOut | Breakdown::Stalled) =>
-                    {
-                        may_reconnect = false;
-                        proven = Some(at);
-                    }
-                    Err(error) => errors.push((base.as_str(), error)),
                 }
+                if *way == Way::Direct && Box::pin(crowding::learns_from(&errors)).await {
+                    continue 'round;
+                }
+                if errors.iter().any(|(_, error)| !matches!(error, AddressError::Unsent(_))) {
+                    break;
+                }
+                // The next round begins with the same way as this one.
+                self.take_way(ways[0]);
             }
-            if Box::pin(crowding::learns_from(&errors)).await {
-                continue;
-            }
+            let errors = ssh_routes::join_errors(errors);
             let had_contact = outage::has_any_answered(&self.bases);
             let is_refused = errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(..)));
             is_broken_upload |= request.is_upload && !is_refused;
@@ -416,7 +440,7 @@ impl Client {
         request: &Request,
         within: Option<Duration>,
     ) -> Result<reqwest::Response, AddressError> {
-        let sent = self.send_with(self.pool_for(base), base, request, within).await;
+        let sent = self.send_with(&self.pool_for(base), base, request, within).await;
         if matches!(&sent, Err(AddressError::Unsent(Breakdown::NoFreePort)))
             && let Some((_, address)) = base.split_once("://")
             && let Ok(Ok(socket)) = tokio::time::timeout(CONNECT_TIMEOUT, reserved_port::connect(address)).await
@@ -666,7 +690,8 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool, advi
     Failure::new(Kind::Unreachable, message).with_hint(if let Some(advice) = advice {
         advice
     } else if is_logged_in {
-        "these addresses are from `flockwork login`; name another node with --addr HOST:PORT, or use `flockwork logout`"
+        "these addresses are from `flockwork login`; name another node with --addr HOST:PORT or `flockwork login --ssh \
+         HOST`, or use `flockwork logout`"
     } else if errors.iter().any(|(_, error)| matches!(error, AddressError::Unsent(Breakdown::OtherUser(_)))) {
         "if that is a node, ask its user to run `flockwork token create NAME`, and log in with `flockwork login TOKEN`"
     } else {

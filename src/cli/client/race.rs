@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout};
 use super::{AddressError, Breakdown, CONNECT_TIMEOUT, Client, Request, RetrySafety, crowding};
 
 /// How long the first address is tried alone.
-const HEAD_START: Duration = Duration::from_millis(200);
+pub(super) const HEAD_START: Duration = Duration::from_millis(200);
 
 /// The result of a race. The numbers are indexes of the client's addresses.
 #[derive(Debug, Default)]
@@ -38,6 +38,9 @@ impl Client {
         errors: &mut Vec<(&'a str, AddressError)>,
         attempt: &impl AsyncFn(&str) -> Result<T, AddressError>,
     ) -> Option<(usize, Result<T, AddressError>)> {
+        if let Some(tried) = Box::pin(self.try_next_host(proven, untried, errors, attempt)).await {
+            return Some(tried);
+        }
         let candidates = if proven.is_some() { proven.as_slice() } else { untried.as_slice() };
         let first = *candidates.first()?;
         let start = |at: usize| Box::pin(attempt(&self.bases[at])).fuse();

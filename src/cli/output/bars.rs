@@ -52,6 +52,18 @@ pub(crate) fn add_bar(bar: ProgressBar) -> ProgressBar {
     BARS.add(bar)
 }
 
+/// Hides the progress bars while another program may ask the user.
+pub(crate) async fn without_bars<T>(work: impl Future<Output = T>) -> T {
+    let were_shown = !BARS.is_hidden();
+    let _ = BARS.clear();
+    BARS.set_draw_target(ProgressDrawTarget::hidden());
+    let result = work.await;
+    if were_shown && !is_terminal_shared() {
+        BARS.set_draw_target(ProgressDrawTarget::stderr());
+    }
+    result
+}
+
 /// Runs `print`, which writes to the terminal. Progress bars are hidden meanwhile.
 pub(crate) fn beside_bars<T>(print: impl FnOnce() -> T) -> T {
     BARS.suspend(print)

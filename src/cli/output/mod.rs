@@ -1,6 +1,6 @@
 //! Prints the results and errors of all commands.
 
-mod bars;
+pub(super) mod bars;
 mod columns;
 pub(super) mod error;
 pub(crate) mod job;

@@ -4,5 +4,6 @@ pub(super) mod config;
 pub(super) mod login;
 pub(super) mod os_user;
 pub(super) mod shared_home;
+pub(super) mod ssh_hosts;
 pub(super) mod state;
 pub(super) mod text;

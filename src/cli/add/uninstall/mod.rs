@@ -106,7 +106,7 @@ async fn uninstall_all(session: &Session, args: &UninstallArgs) -> Outcome {
         return Ok(exit::FAILED);
     }
     if is_whole && session.login.as_ref().is_some_and(|login| !login.is_from_environment) {
-        login::forget(session)?;
+        login::forget(session).await?;
     }
     Ok(exit::SUCCESS)
 }
