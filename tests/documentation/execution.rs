@@ -53,11 +53,12 @@ const PATIENCE: Duration = Duration::from_secs(90);
 pub(crate) const MACHINES: &str = "docs/operations/without-ssh.md";
 
 /// Pages whose nodes see neither the files of the user nor those of each other. This needs root.
-const WITHOUT_SHARED_DISK: [&str; 7] = [
+const WITHOUT_SHARED_DISK: [&str; 8] = [
     "docs/guide/arrays.md",
     "docs/guide/files.md",
     "docs/guide/hooks.md",
     "docs/guide/schedules.md",
+    "docs/guide/sweeps.md",
     "docs/operations/troubleshooting.md",
     "docs/reference/arrays.md",
     "docs/reference/files.md",

@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
-"""Uses `--sync` from a laptop, at a user's size: `tests/end_to_end/laptop/sync.py BINARY [make|many]`.
+"""Uses `--sync` from a laptop, at a user's size: `tests/end_to_end/laptop/sync.py BINARY [make|many|sweep]`.
 
 - `make` builds bzip2 from its unchanged Makefile, also while a host is killed. Cargo downloads its sources.
 - `many` sends 100,000 files twice, and traces what the second command reads.
+- `sweep` runs the script and the commands of the guide on sweeps, and checks each row of the results.
 """
 
+import csv
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -63,13 +66,41 @@ def many(laptop: Machine, _: dict[str, Machine]) -> None:
     assert int((laptop.home / "many/count").read_text()) > 100_000
 
 
+def sweep(laptop: Machine, _: dict[str, Machine]) -> None:
+    page = (Path(__file__).resolve().parents[3] / "docs/guide/sweeps.md").read_text()
+    script = re.findall(r"^```sh\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)[0]
+    work = laptop.home / "sweep"
+    work.mkdir()
+    (work / "fit.sh").write_text(script)
+    laptop.own_files()
+    tables = []
+    for command, shown in re.findall(r"^\$ (.*)\n(?=(.*))", page, re.MULTILINE):
+        laptop.run(f"cd sweep; {command}", expect=int(" failed" in shown))
+        if "--wait" in command:
+            tables.append(list(csv.DictReader(laptop.run("flockwork results sweep").stdout.splitlines())))
+    first, repaired, cached, grown = tables
+
+    assert [row["state"] for row in first] == ["failed"] * 10 + ["succeeded"] * 30
+    assert [row["state"] for row in repaired] == ["succeeded"] * 40
+    new, old = repaired[0]["code"], repaired[-1]["code"]
+    assert new != old and [row["code"] for row in repaired] == [new] * 10 + [old] * 30
+    assert (laptop.home / "first/fit.sh").read_text() == script
+    laptop.run(f"flockwork fetch {new} --inputs --to second; cmp second/fit.sh sweep/fit.sh")
+
+    assert [row["reused"] for row in cached] == ["false"] * 40
+    assert [row["reused"] for row in grown] == ["true"] * 40 + ["false"] * 5
+    assert "code" not in grown[0]
+    laptop.run("mkdir here; cd here; sed 1d ../sweep/params.csv | tr , ' ' | xargs -L 1 sh ../sweep/fit.sh")
+    laptop.run("diff -r here/runs sweep/runs")
+
+
 def main() -> None:
     if why := obstacle():
         print(f"skipped: {why}")
         return
     with lab(sys.argv[1]) as (laptop, hosts):
         laptop.run("flockwork add --new-cluster ana@a ana@b ana@c")
-        for check in (many, make):
+        for check in (sweep, many, make):
             if check.__name__ in (sys.argv[2:] or [check.__name__]):
                 check(laptop, hosts)
                 print(f"{check.__name__}: passed", flush=True)

@@ -1,5 +1,6 @@
 //! Commands with `--sync`.
 
+mod cached;
 mod disks;
 mod like_local;
 mod losses;
