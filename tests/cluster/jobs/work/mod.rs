@@ -8,6 +8,7 @@
 
 mod cache;
 mod examples;
+mod history;
 mod pipeline_examples;
 mod pipelines;
 mod search;
