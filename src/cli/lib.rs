@@ -55,6 +55,7 @@ use self::settings::config::Sources;
 use self::settings::login::Login;
 use self::settings::state::StateFolder;
 use self::submit::args::SubmitArgs;
+use self::submit::input_files::client_project;
 use self::submit::run;
 use self::tunnels::{exec, port_forward};
 
@@ -277,6 +278,9 @@ enum ClusterCommand {
     /// Print the way to the nodes as JSON; only the Python package needs this command
     #[command(hide = true)]
     ClientConfig,
+    /// Store the current directory as --sync does; only the Python package needs this command
+    #[command(hide = true)]
+    ClientProject(client_project::ClientProjectArgs),
     /// Simulate a network partition between these nodes and all others
     #[command(after_help = help::CUT)]
     Cut(cut::CutArgs),
@@ -608,6 +612,7 @@ fn perform<'a>(
         ClusterCommand::Login(args) => login::login(session, args).boxed_local(),
         ClusterCommand::Logout => login::logout(session).boxed_local(),
         ClusterCommand::ClientConfig => login::client_config(session).boxed_local(),
+        ClusterCommand::ClientProject(args) => client_project::client_project(session, args).boxed_local(),
         ClusterCommand::CurlConfig => login::curl_config(session).boxed_local(),
         ClusterCommand::Cut(args) => cut::cut(session, args).boxed_local(),
         ClusterCommand::Heal(args) => cut::heal(session, *args).boxed_local(),

@@ -4,6 +4,7 @@
 //! out of the project.
 
 mod cached_sync;
+pub(crate) mod client_project;
 mod deletions;
 mod directory;
 mod git;
