@@ -2,7 +2,7 @@
 
 use flockwork_model::array::TaskCounts;
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::job::{JobState, WaitingFor};
+use flockwork_model::job::{CacheKey, JobState, WaitingFor};
 use flockwork_model::time::Timestamp;
 use flockwork_model::time_spent::TimeSpent;
 use serde::{Deserialize, Serialize};
@@ -94,6 +94,10 @@ pub struct ShortJobView {
     /// ID of the group, if this array holds a part of a long list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
+    /// A value that jobs share if one `Executor` of the Python package has submitted them for one function.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub map: Option<CacheKey>,
     /// ID of the flow, if this job is a step of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -143,7 +147,7 @@ pub struct ShortJobView {
     pub used: Vec<UsedView>,
 }
 
-/// Leaves out the input and the usage.
+/// Leaves out the input, the map and the usage.
 impl From<JobView> for ShortJobView {
     fn from(job: JobView) -> Self {
         let attempt = job.representative_attempt();
@@ -162,6 +166,7 @@ impl From<JobView> for ShortJobView {
             tasks: job.tasks,
             tasks_per_job: job.spec.array.as_ref().and_then(|array| array.tasks_per_job),
             group: job.group,
+            map: None,
             flow: job.flow,
             array: job.array,
             number: job.number,

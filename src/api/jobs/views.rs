@@ -15,7 +15,7 @@ use flockwork_model::attempt::{Attempt, Exit, Phase};
 use flockwork_model::bid::latest_start;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{Clock, Dot, NodeId, ObjectId};
-use flockwork_model::job::{Job, JobState, Reuse, StopKind};
+use flockwork_model::job::{CacheKey, Job, JobState, Reuse, StopKind};
 use flockwork_model::kind::Kind;
 use flockwork_model::request::{JobSnapshot, Receipt, Submitted};
 use flockwork_model::shape::Shape;
@@ -99,6 +99,7 @@ pub(super) fn job_row(record: &Job, snapshot: &Snapshot) -> ShortJobView {
         tasks_per_job: record.spec().array.as_ref().and_then(|array| array.tasks_per_job),
         array: record.submission.task_of.map(|task| task.array),
         number: record.submission.task_of.map(|task| task.number),
+        map: map_of(record.spec()),
         flow: record.submission.flow,
         input: input_of(record),
         reused_from: record.representative_reuse().map(Reuse::shown_origin),
@@ -112,6 +113,12 @@ pub(super) fn job_row(record: &Job, snapshot: &Snapshot) -> ShortJobView {
         submitted_by: record.spec().submitted_by.clone(),
         used: Vec::new(),
     }
+}
+
+/// The variable itself is for the owner of the job only, so other people get a hash.
+fn map_of(spec: &Spec) -> Option<CacheKey> {
+    let executor = spec.env.get("FLOCKRUN_EXECUTOR")?;
+    Some(CacheKey::of(&(executor, &spec.name, &spec.submitted_by)))
 }
 
 /// Returns the input of a task, if it says more than the number and the sender of the request may see it.

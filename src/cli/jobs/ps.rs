@@ -1,13 +1,14 @@
 //! `flockwork ps` lists jobs, tasks or steps.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
+use flockwork_model::array::TaskCounts;
 use flockwork_model::id::NodeId;
-use flockwork_model::job::JobState;
+use flockwork_model::job::{CacheKey, JobState};
 use flockwork_model::time::Timestamp;
 use flockwork_views::{JobSelection, JobView, ListView, ShortJobView, short_id_of};
 use serde::Deserialize;
@@ -170,7 +171,7 @@ async fn note_cut(client: &Client, args: &PsArgs, arrays: &[String], shown: &Has
         [StateName::Running, StateName::Pending].into_iter().filter(|it| args.state.is_none_or(|state| state == *it))
     {
         let args = PsArgs { state: Some(state), limit: shown.len() + MAX_COUNTED_JOBS, ..args.clone() };
-        let entries = list(client, &args, arrays, OutputForm::Id).await?.0.entries;
+        let entries = list(client, &args, arrays, OutputForm::Table).await?.0.entries;
         let count = entries.iter().filter(|entry| !shown.contains(&entry.id)).count();
         let bound = if entries.len() < args.limit { "" } else { "at least " };
         if count > 0 {
@@ -287,6 +288,9 @@ async fn read_entries(
     };
     let layout = RowLayout { printer, shows_users: args.shows_users(form) };
     let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
+    // The jobs of a Python `map` share a row, unless the user has asked for them by name.
+    let joins_maps = printer.is_for_people() && args.name.is_none();
+    let mut maps: BTreeMap<CacheKey, (usize, Box<ShortJobView>)> = BTreeMap::new();
     let mut body = read(None, wanted).await?;
     loop {
         // The node writes the next page while this one is read.
@@ -295,20 +299,62 @@ async fn read_entries(
             let Some(cursor) = early_cursor else { return Ok(None) };
             read(Some(&cursor), wanted).await.map(Some)
         };
-        let reading = tokio::task::spawn_blocking(move || entries_of(layout, &body, is_short, has_rows));
+        let reading = tokio::task::spawn_blocking(move || items_of(layout, &body, is_short, has_rows));
         let (page, following) = tokio::join!(reading, following);
         let page = page.map_err(|error| Failure::internal(error.to_string()))??;
         warn_of_absent_holders(&page);
-        entries.extend(page.jobs);
+        for item in page.jobs {
+            match item {
+                Item::Entry(entry) => entries.push(entry),
+                Item::OfMap(map, job) => {
+                    if let Some((_, row)) = maps.get_mut(&map) {
+                        add_to_row(row, &job);
+                        continue;
+                    }
+                    if joins_maps {
+                        maps.insert(map, (entries.len(), job.clone()));
+                    }
+                    entries.push(entry_of(layout, now(), *job, Value::Null));
+                }
+            }
+        }
         entries.truncate(wanted);
         missing.extend(page.missing);
         let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
         body = match following? {
             Some(body) => body,
-            None => read(Some(&cursor), wanted - entries.len()).await?,
+            None if maps.is_empty() => read(Some(&cursor), wanted - entries.len()).await?,
+            None => read(Some(&cursor), page_size).await?,
         };
     }
+    for (position, row) in maps.into_values() {
+        if let Some(entry) = entries.get_mut(position) {
+            *entry = entry_of(layout, now(), *row, Value::Null);
+        }
+    }
     Ok((entries, missing))
+}
+
+/// Adds an older job to the row of its `map`. The row has the id and the state of the job that matters most.
+fn add_to_row(row: &mut ShortJobView, older: &ShortJobView) {
+    const BY_IMPORTANCE: [JobState; 5] =
+        [JobState::Succeeded, JobState::Cancelled, JobState::Failed, JobState::Pending, JobState::Running];
+    let importance = |state: JobState| BY_IMPORTANCE.iter().position(|other| *other == state);
+    let mut counts = row.tasks.unwrap_or_default();
+    if counts == TaskCounts::default() {
+        *counts.of(row.state) += 1;
+    }
+    *counts.of(older.state) += 1;
+    if importance(older.state) > importance(row.state) {
+        row.id = older.id;
+        row.state = older.state;
+    }
+    row.tasks = Some(counts);
+    row.attempt = None;
+    row.reused_from = None;
+    row.submitted_at = older.submitted_at;
+    row.started_at = row.started_at.into_iter().chain(older.started_at).min();
+    row.ended_at = row.ended_at.zip(older.ended_at).map(|(own, other)| own.max(other));
 }
 
 /// Prints a row for each array of a group.
@@ -335,26 +381,35 @@ struct RowLayout {
     shows_users: bool,
 }
 
+/// A job of a page.
+enum Item {
+    Entry(Entry),
+    OfMap(CacheKey, Box<ShortJobView>),
+}
+
 /// Reads a page, and converts its jobs to entries of the list.
-fn entries_of(layout: RowLayout, body: &[u8], is_short: bool, has_rows: bool) -> Result<ListView<Entry>, Failure> {
+fn items_of(layout: RowLayout, body: &[u8], is_short: bool, has_rows: bool) -> Result<ListView<Item>, Failure> {
     let now = now();
     if is_short && has_rows {
-        return read_page(body, |job| Ok(entry_of(layout, now, job, Value::Null)));
+        return read_page(body, |job: ShortJobView| match job.map {
+            Some(map) => Ok(Item::OfMap(map, Box::new(job))),
+            None => Ok(Item::Entry(entry_of(layout, now, job, Value::Null))),
+        });
     }
     let entry = |raw: Value| {
         if has_rows {
-            return Ok(entry_of(layout, now, ShortJobView::from(read_item::<JobView>(&raw)?), raw));
+            return Ok(Item::Entry(entry_of(layout, now, ShortJobView::from(read_item::<JobView>(&raw)?), raw)));
         }
         let id = raw["id"].as_str().unwrap_or_default().to_owned();
-        Ok(Entry { id, raw, row: String::new(), state: 0 })
+        Ok(Item::Entry(Entry { id, raw, row: String::new(), state: 0 }))
     };
     read_page(body, entry)
 }
 
 fn read_page<T: DeserializeOwned>(
     body: &[u8],
-    entry: impl Fn(T) -> Result<Entry, Failure>,
-) -> Result<ListView<Entry>, Failure> {
+    entry: impl Fn(T) -> Result<Item, Failure>,
+) -> Result<ListView<Item>, Failure> {
     let ListView { jobs, next_cursor, partial, missing, absent, uncreated_tasks } = read_answer(body)?;
     let jobs = jobs.into_iter().map(entry).collect::<Result<_, _>>()?;
     Ok(ListView { jobs, next_cursor, partial, missing, absent, uncreated_tasks })
@@ -362,7 +417,7 @@ fn read_page<T: DeserializeOwned>(
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.
 fn entry_of(RowLayout { printer, shows_users }: RowLayout, now: Timestamp, job: ShortJobView, raw: Value) -> Entry {
-    let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
+    let what = if job.tasks_per_job > Some(1) || job.map.is_some() { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
         (Some(tasks), _, _) if job.paused && job.started_at.is_some() => {
             format!("{}/{} {what}, paused", tasks.ended(), tasks.total())
