@@ -20,7 +20,7 @@ pub(crate) struct ClientProjectArgs {
 pub(crate) async fn client_project(session: &Session, args: &ClientProjectArgs) -> Outcome {
     let taken_out = TakenOut { inputs: args.without.iter().cloned().collect(), ..TakenOut::default() };
     let client = session.client()?;
-    let stored = Project::scan(ProjectKind::Synced, &taken_out)?.store_whole(Some(&client)).await?;
+    let (stored, _) = Project::scan(ProjectKind::Synced, &taken_out)?.store_whole(Some(&client)).await?;
     session.printer.line(&json!(stored).to_string())?;
     Ok(exit::SUCCESS)
 }
