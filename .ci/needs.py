@@ -18,11 +18,12 @@ class Needs:
 CALLERS = {
     "relay": "tests/stress/broken_requests",
     "old-cluster": "tests/end_to_end/laptop/old_cluster.py",
+    "jump-host": "tests/end_to_end/laptop/through_ssh.py",
     "interfaces": "tests/other_programs/openapi_and_metrics",
     "python": "python",
 }
 
-PROGRAM_STEPS = "doctests faults relay old-cluster python interfaces releases"
+PROGRAM_STEPS = "doctests faults relay old-cluster jump-host python interfaces releases"
 COMMAND_TESTS = "flockwork_cli cli architecture documentation help"
 # All test programs but those of `model` and `protocol`.
 UPPER_TESTS = (
@@ -94,7 +95,7 @@ RUN_NEEDS = {
     "tests/other_programs/mpi_and_torch/": Needs(tests="cluster::jobs::mpi_and_torch"),
     "tests/other_programs/openapi_and_metrics/": Needs("interfaces"),
     "tests/stress/broken_requests/": Needs("relay"),
-    "tests/end_to_end/laptop/": Needs("old-cluster"),
+    "tests/end_to_end/laptop/": Needs("old-cluster jump-host"),
     # .ci/run only lints these.
     ".github/ benches/ tests/end_to_end/ tests/other_programs/ tests/platforms/ tests/stress/": Needs(),
 }
@@ -128,6 +129,7 @@ LONG_NEEDS = {
     "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/end_to_end/laptop/"
     " docs/guide/from-a-laptop",
     "manage": "src/cli/add/ src/cli/access/ src/cli/client/ tests/end_to_end/laptop/",
+    "through-ssh": "src/cli/add/ src/cli/access/ src/cli/client/ python/flockrun/ tests/end_to_end/laptop/",
     "ages": "src/model/cluster/roster src/io/security/ src/protocol/cluster/ src/protocol/parts/retention/"
     " src/cli/add/ tests/end_to_end/laptop/",
     "podman": "src/executor/drivers/container src/executor/drivers/docker src/executor/drivers/podman"

@@ -6,6 +6,7 @@ without a limit. Each round gets new hosts.
 
 - A time runs from the first command until the results are on the laptop. Wrong results give exit code 1.
 - ssh keeps its connections open. Each command of flockwork opens its own.
+- With --through-ssh, port 7070 drops the packets of the laptop, so flockwork uses its shared SSH connection. It needs nft.
 - With --round-trip-ms 500, each second stands for about two round trips that follow each other.
 
 hosts.py describes the hosts, and what they need. The line needs /dev/net/tun, and the projects git. `ssh` also needs
@@ -13,6 +14,8 @@ sshd, rsync and parallel, and --requests curl.
 """
 
 import argparse
+import base64
+import json
 import re
 import shutil
 import sys
@@ -173,6 +176,19 @@ def measure(arguments: argparse.Namespace, servers: Hosts, row: Row, tool: str, 
     return seconds
 
 
+def close_client_port(hosts: Hosts, token: str) -> None:
+    """Stores the hosts as `flockwork add` would, and lets a first command find the way through them."""
+    rule = "add table ip lab; add chain ip lab out { type filter hook postrouting priority 0; }"
+    hosts.run(f"nft '{rule}; add rule ip lab out tcp dport 7070 drop'", as_root(LAPTOP))
+    shutil.chown(hosts.folder / "key", NOBODY)
+    cluster = base64.b32decode(token[4:36].upper())[:16].hex()
+    servers = map(address, range(1, LAPTOP))
+    known = [[f"{server}:7070", {"name": f"root@{server}", "options": [], "directory": "/"}] for server in servers]
+    stored = hosts.folder / f"h{LAPTOP}/.local/state/flockwork/ssh-hosts-{cluster}.json"
+    stored.write_text(json.dumps({"way": "ssh", "hosts": known}))
+    hosts.run("flockwork nodes", hosts.as_user(LAPTOP))
+
+
 def run_round(arguments: argparse.Namespace, number: int, times: Times) -> None:
     with new_hosts(LAPTOP) as hosts, delay_line(LAPTOP, arguments.round_trip_ms):
         servers = replace(hosts, numbers=range(1, LAPTOP))
@@ -180,9 +196,11 @@ def run_round(arguments: argparse.Namespace, number: int, times: Times) -> None:
         token = servers.run("flockwork token create ana --role submit -o id").strip()
         users = dict.fromkeys(TOOLS, hosts.as_user(LAPTOP))
         hosts.run(f"echo {token} | flockwork login", users["flockwork"])
-        if "ssh" in arguments.tools:
+        if "ssh" in arguments.tools or arguments.through_ssh:
             list_logins(servers)
             users["ssh"] = start_sshd(servers, LAPTOP)
+        if arguments.through_ssh:
+            close_client_port(hosts, token)
         wanted = [(name, tool) for name in arguments.rows for tool in arguments.tools if tool in ROWS[name].commands]
         for seed, (name, tool) in enumerate(wanted, start=1):
             print(f"round {number}, {name}, {tool}: ", end="", flush=True)
@@ -210,6 +228,7 @@ def main() -> None:
     parser.add_argument("--tools", nargs="+", choices=TOOLS, default=list(TOOLS))
     parser.add_argument("--round-trip-ms", type=int, default=60)
     parser.add_argument("--mbit", type=int, default=20, help="speed of the line in each direction, in Mbit/s")
+    parser.add_argument("--through-ssh", action="store_true", help="close port 7070 for the laptop")
     parser.add_argument("--requests", action="store_true", help="count the requests of each measurement, by route")
     arguments = parser.parse_args()
     isolate()

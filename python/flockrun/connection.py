@@ -2,6 +2,7 @@
 
 - Any node answers for the whole cluster. A request goes first to the node that answered last.
 - With a token, the client learns the addresses of further nodes. So it outlives the nodes that the token names.
+- Through SSH, a connection has one node. If that fails, the client reads its settings again, which finds another way.
 - Without a token, the client keeps to the OS users whose programs listened at its first answer.
 """
 
@@ -12,8 +13,9 @@ import random
 
 from .errors import ClusterUnreachable, FlockworkError
 from .listeners import own_users, user_of_listener
+from .program import installed_program
 from .seen import SEEN_HEADER
-from .settings import Address, Settings, parse_address
+from .settings import Address, Settings, has_ssh_hosts, parse_address
 from .transport import Endpoint, NoAnswer, Request, Response
 
 # The number of further nodes that a client remembers. Each one that it cannot reach delays an error by some seconds.
@@ -65,7 +67,8 @@ class Connection:
             self._has_answer = True
             if failures:
                 self._endpoints.sort(key=lambda other: other is not endpoint)
-            if endpoint.address.is_https and not self._knows_nodes and response.status < 300:
+            reaches_others = endpoint.address.is_https and self._settings.socket is None
+            if reaches_others and not self._knows_nodes and response.status < 300:
                 try:
                     await self._learn_nodes(endpoint)
                 except BaseException:
@@ -74,7 +77,9 @@ class Connection:
             return response
         if error is Behind:
             raise Behind(f"no node has the job's latest state: {'; '.join(failures)}")
-        if any(address.is_https for address in self._settings.addresses):
+        if has_ssh_hosts(self._settings.token) and installed_program() is None:
+            hint = "the way through SSH needs the program flockwork: install the wheel of flockrun for Linux"
+        elif any(address.is_https for address in self._settings.addresses):
             hint = "check the network, or name another node of the token's cluster: Client(\"HOST:PORT\")"
         else:
             hint = "`flockwork up` starts a cluster"
@@ -106,8 +111,8 @@ class Connection:
             endpoint.close()
 
     def _endpoint(self, address: Address) -> Endpoint:
-        users = self._node_users
-        return Endpoint(address, self._settings.token, lambda address: user_of_listener(str(address)) in users)
+        users, settings = self._node_users, self._settings
+        return Endpoint(address, settings.token, lambda it: user_of_listener(str(it)) in users, settings.socket)
 
 
 def _is_behind(response: Response) -> bool:

@@ -2,22 +2,25 @@
 
 - The token is the argument, else FLOCKWORK_TOKEN, else that of the last login.
 - The addresses are the argument, else FLOCKWORK_ADDR, else those of the settings file, else those of the token.
-- If none of these names an address, the program `flockwork` finds the nodes of this machine. Nothing else needs it.
+- If none of these names an address, the program `flockwork` finds the nodes of this machine.
+- If the login has SSH hosts, the program also finds the way: direct, or through a socket that `ssh` forwards.
 """
 
 from __future__ import annotations
 
 import codecs
 import ipaddress
+import json
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from .errors import FlockworkError
-from .program import local_addresses
+from .errors import ClusterUnreachable, FlockworkError
+from .program import LOGIN_HINT, installed_program
 from .system import state_folder, user_folder, write_private
 from .tokens import Token
 
@@ -56,6 +59,8 @@ class Settings:
 
     addresses: list[Address]
     token: Token | None
+    # The Unix socket that leads through SSH to the only address.
+    socket: str | None = None
 
 
 def read_settings(addr: str | None, token_text: str | None) -> Settings:
@@ -64,8 +69,30 @@ def read_settings(addr: str | None, token_text: str | None) -> Settings:
         token = Token.parse(given) if given else stored_token()
     except FlockworkError as error:
         raise FlockworkError(str(error) if token_text else f"FLOCKWORK_TOKEN: {error}") from None
-    texts = named_addresses(addr) or (token and token.addresses) or local_addresses(given)
-    return Settings([parse_address(text, token, is_for_all=bool(given)) for text in texts], token)
+    texts = named_addresses(addr) or (token.addresses if token else ())
+    socket = None
+    if (not texts or has_ssh_hosts(token)) and (program := installed_program()):
+        texts, socket = _ask_program(program, addr, given)
+    elif not texts:
+        raise ClusterUnreachable(f'no node is known\nhint: {LOGIN_HINT}, or name a node: Client("HOST:PORT")')
+    return Settings([parse_address(text, token, is_for_all=bool(given)) for text in texts], token, socket)
+
+
+def _ask_program(program: str, addr: str | None, token: str | None) -> tuple[list[str], str | None]:
+    """Returns the addresses that the command line would use, and its socket if it goes through SSH."""
+    given = {name: value for name, value in (("FLOCKWORK_ADDR", addr), ("FLOCKWORK_TOKEN", token)) if value}
+    answer = subprocess.run([program, "client-config"], env=os.environ | given, capture_output=True, text=True)
+    if answer.returncode != 0:
+        kind = ClusterUnreachable if answer.returncode == 5 else FlockworkError
+        raise kind(answer.stderr.strip().removeprefix("error: "))
+    config = json.loads(answer.stdout)
+    return config["addresses"], config.get("socket")
+
+
+def has_ssh_hosts(token: Token | None) -> bool:
+    """Whether `flockwork add` or `flockwork login --ssh` has stored hosts of the token's cluster."""
+    folder = state_folder()
+    return token is not None and folder is not None and (folder / f"ssh-hosts-{token.cluster.hex()}.json").exists()
 
 
 def named_addresses(addr: str | None) -> Sequence[str]:

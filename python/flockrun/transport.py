@@ -33,6 +33,8 @@ from .version import VERSION
 
 # How long a node may take to accept a connection, and again for the TLS handshake, in seconds.
 CONNECT_TIMEOUT = 3
+# The same for both steps through SSH, where they queue behind the uploads.
+SSH_CONNECT_TIMEOUT = 3 * CONNECT_TIMEOUT
 # How long an unused connection may be used again, in seconds. A node closes it after 15.
 MAX_IDLE_SECONDS = 10
 # The size of the parts in which a body is sent, and the most that is received ahead of its reader.
@@ -99,10 +101,20 @@ class Response:
 
 
 class Endpoint:
-    """The connections to one address. `accepts_listener` checks the other end of those without TLS."""
+    """The connections to one address. `accepts_listener` checks the other end of those without TLS.
 
-    def __init__(self, address: Address, token: Token | None, accepts_listener: Callable[[Address], bool]) -> None:
+    With `ssh_socket`, they begin at that Unix socket, which `ssh` forwards to the address.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        token: Token | None,
+        accepts_listener: Callable[[Address], bool],
+        ssh_socket: str | None = None,
+    ) -> None:
         self.address = address
+        self._ssh_socket = ssh_socket
         self._token = token
         self._accepts_listener = accepts_listener
         self._headers = [("Host", address.authority), ("User-Agent", f"flockrun/{VERSION}")]
@@ -173,15 +185,18 @@ class Endpoint:
 
     async def _connect(self) -> _Channel:
         """Tries the IP addresses of the host, one after the other."""
+        loop = asyncio.get_running_loop()
+        tls: dict[str, Any] = {}
+        if self.address.is_https:
+            tls = {"ssl": _tls_context(), "server_hostname": "", "ssl_handshake_timeout": CONNECT_TIMEOUT}
+        if self._ssh_socket is not None:
+            tls["ssl_handshake_timeout"] = SSH_CONNECT_TIMEOUT
+            return (await loop.create_unix_connection(_Channel, self._ssh_socket, **tls))[1]
         host, port = self.address.host, self.address.port
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
         except socket.gaierror:
             found = await in_thread(socket.getaddrinfo, host, port, 0, socket.SOCK_STREAM)
-        loop = asyncio.get_running_loop()
-        tls: dict[str, Any] = {}
-        if self.address.is_https:
-            tls = {"ssl": _tls_context(), "server_hostname": "", "ssl_handshake_timeout": CONNECT_TIMEOUT}
         failure: Exception = OSError("the name has no address")
         for *_, place in found:
             try:

@@ -43,7 +43,7 @@ mount -t sysfs -o ro none sys
 ip link set lo up
 enter_host
 if [ -e /etc/ssh/key ]; then
-    /usr/sbin/sshd -f /dev/null -h /etc/ssh/key -E /run/sshd.log
+    /usr/sbin/sshd -f /dev/null -h /etc/ssh/key -E /etc/logins
     timeout 60 sh -c 'until [ -s /run/sshd.pid ]; do sleep 0.05; done'
 fi
 echo ready

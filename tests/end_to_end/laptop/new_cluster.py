@@ -122,9 +122,8 @@ def other_clusters(laptop, a, b, c, _):
     laptop.run("ssh a 'cat >flockwork; chmod +x flockwork; ./flockwork node --install' </usr/local/bin/flockwork")
     created = a.run("flockwork token create ana --role admin -o id")
     assert f"--http {a.address}:7070" in created.stderr, created
-    tunnel = re.search(r"ssh (-N .*)", created.stderr)[1]
-    laptop.run(f"ssh -f -o HostKeyAlias=a -o ExitOnForwardFailure=yes {tunnel} >/dev/null 2>&1")
-    laptop.run(f"echo {created.stdout.strip()} | flockwork login")
+    assert f"flockwork login --ssh {a.address}" in created.stderr, created
+    laptop.run("flockwork login --ssh a")
     other = login(laptop)
 
     for change in ("true", "flockwork node --uninstall"):
@@ -168,14 +167,8 @@ def several_addresses(laptop, a, b, c, _):
 def jump_host(laptop, a, b, *_):
     laptop.run("printf 'Host a b\\nProxyJump d\\n' >>.ssh/config")
     laptop.ip(f"route add unreachable {a.address}", f"route add unreachable {b.address}")
-    command = "--new-cluster ana@a ana@b ana@c -- --http 0.0.0.0:7070"
-    assert "cannot reach its port 7070" in add(laptop, command, "failed failed failed")[0]["error"]
-    assert not (laptop.home / LOGIN).exists()
-
-    laptop.ip(f"route delete unreachable {a.address}")
-    hosts = add(laptop, command, "already_running added added")
-    assert ["port 7070" in str(host["warnings"]) for host in hosts] == [False, True, False], hosts
-    assert len(login(laptop)[1]) == 2 and len(nodes(laptop)) == 3
+    add(laptop, f"{ALL} -- --http 0.0.0.0:7070", "added added added")
+    assert len(login(laptop)[1]) == 3 and len(nodes(laptop)) == 3
 
 
 CASES = {
