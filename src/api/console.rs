@@ -19,10 +19,13 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 42] = [
+const FILES: [(&str, &str, &str); 45] = [
     ("/console/console.css", CSS, include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
+    ("/console/actions.js", JAVASCRIPT, include_str!("console/actions.js")),
+    ("/console/output.js", JAVASCRIPT, include_str!("console/output.js")),
+    ("/console/retries.js", JAVASCRIPT, include_str!("console/retries.js")),
     ("/console/format.js", JAVASCRIPT, include_str!("console/format.js")),
     ("/console/parts.js", JAVASCRIPT, include_str!("console/parts.js")),
     ("/console/timeline.js", JAVASCRIPT, include_str!("console/timeline.js")),

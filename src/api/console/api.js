@@ -2,11 +2,16 @@
 //
 // - An event only says that something changed. The page then reads the state again, and never changes it by itself.
 // - Each address is read at most once a second, and only while a view shows it.
-// - A hidden browser tab closes its event stream and reads nothing.
+// - A browser has six connections to a host, for all its tabs. So only the tab that was used last holds streams. Other visible
+//   tabs ask again and again, and hidden ones read nothing.
 import { useEffect, useState } from "./vendor/preact-htm.js";
 
 const MIN_INTERVAL_MS = 1_000;
 export const RECONNECT_DELAY_MS = 2_000;
+/** A frozen node refuses no request, so only its silence shows. */
+const MAX_SILENCE_MS = 10_000;
+/** With these statuses a proxy says that no node answers. */
+const GATEWAY_STATUSES = [502, 504];
 
 /** Returns the URL of a route, relative to the page: a proxy may serve the node below a path. @param {string} path */
 export const urlOf = (path) => `.${path}`;
@@ -46,15 +51,19 @@ export const askForBytes = (path, limit) => send(path, {}, async (answer) => {
 
 async function send(path, { method = "GET", body = undefined } = {}, read = (answer) => answer.text()) {
   const headers = { accept: "application/json", "flockwork-packs": "1", ...(body ? { "content-type": "application/json" } : {}) };
+  const begun = Date.now();
+  const silence = setTimeout(() => lastAnswer <= begun && isLost.set(true), MAX_SILENCE_MS);
   let answer, content;
   try {
     answer = await fetch(urlOf(path), { method, headers, cache: "no-store", body: body && JSON.stringify(body) });
     content = await (answer.ok ? read(answer) : answer.text());
   } catch {
-    connection.lose();
-    throw new ApiError("The node does not answer.");
+    answer = null;
   }
-  connection.restore();
+  clearTimeout(silence);
+  isLost.set(!answer || GATEWAY_STATUSES.includes(answer.status));
+  if (isLost.value) throw new ApiError("No node answers at this address.");
+  lastAnswer = Date.now();
   if (answer.ok) return content;
   // The node has restarted with a new name for its console. It redirects the reloaded page there.
   if (answer.status === 421) location.reload();
@@ -67,33 +76,34 @@ async function send(path, { method = "GET", body = undefined } = {}, read = (ans
   throw new ApiError(error.message, { hint: error.hint, status: answer.status });
 }
 
-/** Whether the node answers. `lastAnswer` is the time of its last answer, `lost` is true since the first failure. */
-export const connection = {
-  lost: false,
-  lastAnswer: Date.now(),
-  listeners: new Set(),
-  restore() {
-    this.lastAnswer = Date.now();
-    if (this.lost) this.change(false);
-  },
-  lose() {
-    if (!this.lost) this.change(true);
-  },
-  change(lost) {
-    this.lost = lost;
-    this.listeners.forEach((listener) => listener(lost));
-  },
-};
+/** A truth value that components can follow. */
+class Flag {
+  value = false;
+  #listeners = new Set();
 
-/** Returns whether the connection is lost, and renders the component again when that changes. */
-export function useConnectionLost() {
-  const [lost, setLost] = useState(connection.lost);
-  useEffect(() => {
-    connection.listeners.add(setLost);
-    return () => connection.listeners.delete(setLost);
-  }, []);
-  return lost;
+  set(value) {
+    this.value = value;
+    this.#listeners.forEach((listener) => listener(value));
+  }
+
+  /** Returns the value, and renders the component again when it changes. */
+  use() {
+    const [, setShown] = useState(this.value);
+    useEffect(() => {
+      this.#listeners.add(setShown);
+      setShown(this.value);
+      return () => this.#listeners.delete(setShown);
+    }, []);
+    return this.value;
+  }
 }
+
+const isLost = new Flag();
+const mayStream = new Flag();
+let lastAnswer = 0;
+
+export const useConnectionLost = () => isLost.use();
+export const useMayStream = () => mayStream.use();
 
 // All addresses that the visible view shows.
 const readers = new Set();
@@ -134,7 +144,7 @@ class Reader {
     if (outcome) this.update(outcome);
     const wasWanted = this.isWanted;
     this.isWanted = false;
-    this.readSoon(wasWanted ? undefined : connection.lost ? RECONNECT_DELAY_MS : this.interval);
+    this.readSoon(wasWanted ? undefined : isLost.value ? RECONNECT_DELAY_MS : this.interval);
   }
 
   stop() {
@@ -193,7 +203,7 @@ let events = null;
 function listen() {
   events?.close();
   events = null;
-  if (document.hidden) return;
+  if (!mayStream.value) return;
   events = new EventSource(urlOf("/v1/events?summary=true"));
   events.addEventListener("open", refresh);
   events.addEventListener("changes", refresh);
@@ -206,6 +216,16 @@ function listen() {
 
 /** Begins to follow the cluster. The page calls this once. */
 export function start() {
-  document.addEventListener("visibilitychange", listen);
-  listen();
+  const otherTabs = new BroadcastChannel("streams");
+  const hold = (holds) => {
+    if (holds) otherTabs.postMessage("taken");
+    if (holds === mayStream.value) return;
+    mayStream.set(holds);
+    listen();
+  };
+  otherTabs.addEventListener("message", () => hold(false));
+  document.addEventListener("visibilitychange", () => hold(!document.hidden));
+  addEventListener("focus", () => hold(!document.hidden));
+  hold(!document.hidden);
+  setInterval(() => mayStream.value || refresh(), RECONNECT_DELAY_MS);
 }

@@ -5,13 +5,14 @@
 // - `timeline.js` draws attempts over time. `parts.js` and `format.js` have what several views use.
 // - `attention.js` lists the problems, `use.js` shows what running jobs use, and `viewer.js` knows the role of the person.
 // - `sweep/` merges, tabulates and plots the tasks of an array. `files.js` shows the files of a job, and `lists.js` reads long lists.
+// - `actions.js` has the buttons that change jobs, `output.js` shows their output, and `retries.js` their states after retries.
 // - `flow/` reads and places the steps of a flow.
 // - `vendor/` has Preact with htm, uPlot and dagre. There is no build step.
-import { html, render, useEffect, useRef, useState } from "./vendor/preact-htm.js";
-import { connection, start, useConnectionLost, useData } from "./api.js";
+import { html, render, useEffect, useMemo, useRef, useState } from "./vendor/preact-htm.js";
+import { start, useConnectionLost, useData } from "./api.js";
 import { moment, noteNodeTime } from "./format.js";
 import { KeyList, listenToKeys } from "./keys.js";
-import { Confirm } from "./parts.js";
+import { Confirm, TONES } from "./parts.js";
 import { noteViewer } from "./viewer.js";
 import { Job } from "./views/job.js";
 import { Jobs } from "./views/jobs.js";
@@ -43,13 +44,11 @@ function useAddress() {
   return address;
 }
 
-const TONES = { converged: "good", converging: "warn", split: "bad", stuck: "bad" };
-
-/** Returns the sentence about the cluster with its tone. Only the browser can know that the node does not answer. */
-function headline(summary, isLost) {
-  if (isLost) {
-    const node = summary?.node.name ?? "the node";
-    return { tone: "bad", sentence: `No answer from ${node} since ${moment(connection.lastAnswer)}. This is the state of that time.` };
+/** Returns the sentence about the cluster with its tone. Only the browser can know that its data are outdated. */
+function headline({ data: summary, error }, isLost) {
+  if (isLost || error) {
+    const sentence = isLost ? "No node answers at this address." : `The node does not tell the state of the cluster: ${error.message}`;
+    return { tone: "bad", sentence, detail: summary && `The page shows the state of ${moment(summary.as_of)}.`, isOutdated: true };
   }
   if (!summary) return { tone: "quiet", sentence: "Asking the node…" };
   const [sentence, ...details] = summary.headline;
@@ -75,17 +74,18 @@ function Console() {
   const [areKeysShown, showKeys] = useState(false);
   const summary = useData("/v1/summary", 5_000);
   const isLost = useConnectionLost();
-  if (summary.data) {
+  useMemo(() => {
+    if (!summary.data) return;
     noteNodeTime(summary.data.as_of);
     noteViewer(summary.data.viewer);
-  }
+  }, [summary.data]);
   useEffect(() => listenToKeys(() => showKeys(true)), []);
   useEffect(() => {
     document.title = `${id ? "Job" : VIEWS.find(([name]) => name === view)?.[1] ?? "Unknown page"} · flockwork`;
     scrollTo(0, 0);
   }, [view, id]);
 
-  const { tone, sentence, detail } = headline(summary.data, isLost);
+  const { tone, sentence, detail, isOutdated } = headline(summary, isLost);
   const View = VIEWS.find(([name]) => name === view)?.[2];
   const page = view === "jobs" && id ? html`<${Job} key=${id} id=${id} filters=${filters} />`
     : View ? html`<${View} filters=${filters} summary=${summary} headline=${{ tone, sentence, detail }} />`
@@ -97,9 +97,10 @@ function Console() {
       <nav aria-label="Views">${VIEWS.map(([name, title]) => html`
         <a key=${name} href=${`#/${name}`} aria-current=${name === view ? "page" : undefined}>${title}</a>`)}</nav>
       <a class="state" href="#/" data-tone=${tone} title=${sentence}><span aria-hidden="true">●</span>
-        ${" "}${isLost ? "no answer" : summary.data ? `${summary.data.members_alive} of ${summary.data.members} nodes` : "…"}</a>
+        ${" "}${isLost ? "no answer" : isOutdated ? "state unknown" : summary.data ? `${summary.data.members_alive} of ${summary.data.members} nodes` : "…"}</a>
     </header>
-    <main id="main" tabindex="-1" class=${isLost ? "lost" : ""}>${page}</main>
+    <main id="main" tabindex="-1" class=${isOutdated ? "lost" : ""}>
+      ${isOutdated && view !== "" && html`<p class="headline" data-tone="bad" role="alert">${sentence} <small>${detail}</small></p>`}${page}</main>
     <footer>
       <span>${summary.data && `as ${summary.data.node.name} sees it`}</span>
       <button type="button" class="link" onClick=${() => showKeys(true)}>keys: ?</button>

@@ -14,6 +14,7 @@ export const TONES = {
   claimed: "busy", lost: "warn", returned: "quiet", stopped: "quiet",
   alive: "good", suspect: "warn", draining: "warn", down: "bad", left: "quiet",
   equal: "good", behind: "warn", concurrent: "warn", missing: "warn", unknown: "bad",
+  converged: "good", converging: "warn", split: "bad", stuck: "bad",
 };
 
 /** Shows the state of a job, an attempt or a node. */
@@ -89,8 +90,8 @@ export function Command({ text }) {
     <button type="button" onClick=${copy} aria-label=${`Copy: ${text}`}>${copied ? "copied" : "copy"}</button></span>`;
 }
 
-/** Asks before an action that cannot be undone. `children` say what will happen. */
-export function Confirm({ title, action, onConfirm, onClose, children }) {
+/** Asks before an action that cannot be undone. `children` say what will happen, and `outdated` why it no longer can. */
+export function Confirm({ title, action, outdated, onConfirm, onClose, children }) {
   const dialog = useRef(null);
   const [error, setError] = useState(null);
   const [isBusy, setBusy] = useState(false);
@@ -99,7 +100,7 @@ export function Confirm({ title, action, onConfirm, onClose, children }) {
     setBusy(true);
     try {
       await onConfirm();
-      dialog.current.close();
+      dialog.current?.close();
     } catch (reason) {
       setError(reason);
       setBusy(false);
@@ -108,11 +109,11 @@ export function Confirm({ title, action, onConfirm, onClose, children }) {
   return html`
     <dialog ref=${dialog} onClose=${onClose} aria-label=${title}>
       <h2>${title}</h2>
-      ${children}
+      ${outdated && !isBusy ? html`<p class="notice" role="alert">${outdated}</p>` : children}
       <${Problem} error=${error} />
       <p class="actions">
-        ${action && html`<button type="button" class="primary" disabled=${isBusy} onClick=${confirm}>${action}</button>`}
-        <button type="button" onClick=${() => dialog.current.close()}>${action ? "Not now" : "Close"}</button>
+        ${action && html`<button type="button" class="primary" disabled=${isBusy || Boolean(outdated)} onClick=${confirm}>${action}</button>`}
+        <button type="button" onClick=${() => dialog.current.close()}>${action && !outdated ? "Not now" : "Close"}</button>
       </p>
     </dialog>`;
 }

@@ -41,7 +41,7 @@ const ARGUMENTS: [&str; 13] = [
     "about:blank",
 ];
 
-/// A browser with one page. Dropping it ends all its processes.
+/// A browser whose requests are about one page. Dropping it ends all its processes.
 pub struct Browser {
     process: Child,
     requests: ChildStdin,
@@ -82,13 +82,30 @@ impl Browser {
             Self { process, requests, answers, latest: 0, session: None, complaints: Vec::new(), _profile: profile };
         let targets = browser.call("Target.getTargets", json!({})).await;
         let page = targets["targetInfos"].as_array().unwrap().iter().find(|target| target["type"] == "page").unwrap();
-        let target = json!({"targetId": page["targetId"], "flatten": true});
-        let attached = browser.call("Target.attachToTarget", target).await;
-        browser.session = attached["sessionId"].as_str().map(str::to_owned);
-        for domain in ["Page", "Runtime", "Log"] {
-            browser.call(&format!("{domain}.enable"), json!({})).await;
-        }
+        browser.attach(&page["targetId"]).await;
         Some(browser)
+    }
+
+    async fn attach(&mut self, target: &Value) {
+        let attached = self.call("Target.attachToTarget", json!({"targetId": target, "flatten": true})).await;
+        self.session = attached["sessionId"].as_str().map(str::to_owned);
+        for domain in ["Page", "Runtime", "Log"] {
+            self.call(&format!("{domain}.enable"), json!({})).await;
+        }
+    }
+
+    /// Opens another window, which all further requests are about. The earlier pages stay visible.
+    pub async fn add_window(&mut self) {
+        self.session = None;
+        let created = self.call("Target.createTarget", json!({"url": "about:blank", "newWindow": true})).await;
+        self.attach(&created["targetId"]).await;
+    }
+
+    /// Presses a key for each character.
+    pub async fn type_text(&mut self, text: &str) {
+        for key in text.chars() {
+            self.call("Input.dispatchKeyEvent", json!({"type": "keyDown", "key": key, "text": key})).await;
+        }
     }
 
     /// Sends a request of the DevTools protocol, and returns its result.

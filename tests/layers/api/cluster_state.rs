@@ -342,7 +342,7 @@ async fn console_loads_its_files_and_nothing_from_other_hosts() {
             } else {
                 quoted.to_owned()
             };
-            if file.starts_with("/console/") && !files.contains(&file) {
+            if file.starts_with("/console/") && !file.ends_with('/') && !files.contains(&file) {
                 files.push(file);
             }
         }

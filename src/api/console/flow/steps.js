@@ -1,6 +1,7 @@
 // `FlowSteps` follows the states of the steps of one flow, with the first failed task and the reused tasks of each array.
 import { ask } from "../api.js";
 import { hasEnded, listAll, pagesOf } from "../lists.js";
+import { afterRetries } from "../retries.js";
 
 /** @typedef {import("../lists.js").Job} Job */
 /** @typedef {{ failedTask?: string, reusedTasks?: number }} Details */
@@ -20,17 +21,17 @@ export class FlowSteps {
     this.#cached = new Set(flow.steps.filter((_, at) => flow.spec.steps[at].spec.cache).map(({ id }) => id));
   }
 
-  /** Returns the steps that exist and are in reach, by id. @returns {Promise<Record<string, Job & Details>>} */
+  /** Returns the steps that exist and are in reach, by id and after their retries. @returns {Promise<Record<string, Job & Details>>} */
   async read() {
-    const steps = await listAll({ array: this.#id });
+    const steps = await afterRetries(await listAll({ array: this.#id }));
     const detailsOf = ({ id }) => this.#details.get(id) ?? this.#details.set(id, {}).get(id);
-    const failed = steps.filter((step) => step.tasks?.failed > 0 && !detailsOf(step).failedTask);
+    const failed = steps.filter((step) => step.tasks?.failed > 0 && !step.own && !detailsOf(step).failedTask);
     for (const step of failed.slice(0, MAX_ARRAYS_PER_UPDATE)) {
       detailsOf(step).failedTask = (await ask(`/v1/jobs?array=${step.id}&state=failed&fields=row&limit=1`)).jobs[0]?.id;
     }
     const uncounted = steps.filter((step) => step.tasks && hasEnded(step) && this.#cached.has(step.id) && detailsOf(step).reusedTasks === undefined);
     for (const step of uncounted.slice(0, MAX_ARRAYS_PER_UPDATE)) detailsOf(step).reusedTasks = await countReused(step.id);
-    return Object.fromEntries(steps.map((step) => [step.id, { ...step, ...detailsOf(step) }]));
+    return Object.fromEntries(steps.map((step) => [step.id, step.own ? { ...step, node: null, started_at: null } : { ...step, ...detailsOf(step) }]));
   }
 }
 

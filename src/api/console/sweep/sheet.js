@@ -12,9 +12,18 @@ const OWN_COLUMNS = Object.entries({
   seconds: (task) => task.outcome?.seconds ?? "",
 }).map(([name, text]) => ({ name, kind: "own", text }));
 
-/** Returns the columns in the order in which they first occur. A taken name gets a prefix. @param {Task[]} tasks @returns {Column[]} */
-export function columnsOf(tasks) {
-  const taken = new Set(OWN_COLUMNS.map(({ name }) => name));
+const CODE_DIGITS = 12;
+
+/**
+ * Returns the columns in the order in which they first occur. A taken name gets a prefix.
+ * @param {Task[]} tasks
+ * @param {(task: Task) => string} codeOf the version of a task's files; it gets a column if there are several
+ * @returns {Column[]}
+ */
+export function columnsOf(tasks, codeOf) {
+  const code = { name: "code", kind: "own", text: (task) => codeOf(task).slice(0, CODE_DIGITS) };
+  const own = new Set(tasks.map(codeOf).filter(Boolean)).size > 1 ? [...OWN_COLUMNS, code] : OWN_COLUMNS;
+  const taken = new Set(own.map(({ name }) => name));
   const group = (kind, cellsOf) => {
     const keys = new Set();
     for (const task of tasks) cellsOf(task)?.forEach((_, key) => keys.add(key));
@@ -25,7 +34,7 @@ export function columnsOf(tasks) {
       return { name, kind, text: (task) => cellsOf(task)?.get(key) ?? "" };
     });
   };
-  return [OWN_COLUMNS[0], ...group("input", (task) => task.inputs), ...OWN_COLUMNS.slice(1), ...group("result", (task) => task.outcome?.results)];
+  return [own[0], ...group("input", (task) => task.inputs), ...own.slice(1), ...group("result", (task) => task.outcome?.results)];
 }
 
 const isEqual = (a, b) => a === b || numberIn(a) === numberIn(b);

@@ -43,6 +43,8 @@ export class Sweep {
   #updating = null;
   /** @type {Map<number, string>} For the tasks of retried arrays, the array or the single job whose run counts. */
   #sources = new Map();
+  /** @type {Map<number, string>} For each task, the oldest job of the sweep that was sent the same files. */
+  #codes = new Map();
   /** @type {Map<string, string>} For each first array, the states of its retries when `#sources` was read. */
   #statesAtRead = new Map();
 
@@ -54,6 +56,17 @@ export class Sweep {
   /** The arrays and their retries. @returns {Job[]} */
   get jobs() {
     return [...this.arrays.values(), ...this.retries.values()].map(({ job }) => job);
+  }
+
+  /** Empty while the sweep has no retries, or the node has not told. @param {Task} task @returns {string} */
+  codeOf({ number }) {
+    return this.#codes.get(number) ?? "";
+  }
+
+  /** Takes over whether an array is paused, which its tasks do not show. @param {Job} job */
+  note({ id, paused }) {
+    const part = this.arrays.get(id) ?? this.retries.get(id);
+    if (part) part.job.paused = paused;
   }
 
   /** Returns the tasks that count, in the order of their numbers. @returns {Task[]} */
@@ -87,8 +100,11 @@ export class Sweep {
     const stateOf = ({ job, tasks }) => [job.id, job.state, [...tasks.values()].filter((task) => hasEnded(task) && task.state !== "succeeded").length];
     for (const [id, array] of this.arrays) {
       const states = [...this.retries.values()].filter(({ tasks }) => array.tasks.has(tasks.keys().next().value)).map(stateOf).join();
-      if (states === (this.#statesAtRead.get(id) ?? "")) continue;
-      for (const { number, source } of (await ask(`/v1/jobs/${id}/rows`)).rows) this.#sources.set(number, source);
+      if (!this.retries.size || states === this.#statesAtRead.get(id)) continue;
+      for (const { number, source, code } of (await ask(`/v1/jobs/${id}/rows`)).rows) {
+        this.#sources.set(number, source);
+        this.#codes.set(number, code);
+      }
       this.#statesAtRead.set(id, states);
     }
   }

@@ -46,7 +46,7 @@ export function Table({ rows, columns, filters, change, isRetry, onShow }) {
   onShow(visible);
   // The results stand beside the inputs, so that a narrow screen shows both.
   const values = columns.filter(({ kind }) => kind !== "own");
-  const shown = [columns[0], ...values.slice(0, MAX_COLUMNS), ...columns.filter(({ name }) => name === "state" || name === "seconds")];
+  const shown = [columns[0], ...values.slice(0, MAX_COLUMNS), ...columns.filter(({ name, kind }) => kind === "own" && name !== "task" && name !== "reused")];
   const heading = ({ name, kind }) => {
     const order = name !== (filters.get("sort") ?? "task") ? "none" : filters.has("descending") ? "descending" : "ascending";
     return html`<th key=${name} data-kind=${kind} aria-sort=${order}>

@@ -15,17 +15,17 @@ const MAX_NAMED_FAILURES = 10;
 const OMISSIONS = { implied: "Arrows that follow from others are left out.", all: "The arrows are too many to draw." };
 
 /** @param {Job} step @returns {string} */
-const addressOf = (step) => `#/jobs/${step.failedTask ?? step.id}`;
+const addressOf = (step) => `#/jobs/${step.failedTask ?? step.run ?? step.id}`;
 
 /** Returns the texts of a step. Those that do not apply are empty. @param {Job} step @returns {Record<string, string>} */
-function factsOf({ tasks, progress, reusedTasks, reused_from: origin, started_at: start, ended_at: end }) {
+function factsOf({ own, tasks, progress, reusedTasks, reused_from: origin, started_at: start, ended_at: end }) {
   const total = tasks && tasks.pending + tasks.running + tasks.succeeded + tasks.failed + tasks.cancelled;
   const isReused = Boolean(origin) || (reusedTasks > 0 && reusedTasks === total);
   return {
     done: tasks ? `${count(tasks.succeeded)}/${count(total)}` : progress && !end ? `${Math.floor(progress.fraction * 100)} %` : "",
     failed: tasks?.failed ? `${count(tasks.failed)} failed` : "",
     reused: reusedTasks && !isReused ? `${count(reusedTasks)} reused` : "",
-    time: isReused ? "reused" : start ? span((end ? Date.parse(end) : nodeNow()) - Date.parse(start)) : "",
+    time: own ? "retried" : isReused ? "reused" : start ? span((end ? Date.parse(end) : nodeNow()) - Date.parse(start)) : "",
   };
 }
 

@@ -1,12 +1,16 @@
 // The view of one job. It says why the job failed, or why it waits.
-import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact-htm.js";
-import { RECONNECT_DELAY_MS, ask, refresh, urlOf, useData } from "../api.js";
+import { html, useEffect, useState } from "../vendor/preact-htm.js";
+import { JobActions } from "../actions.js";
+import { ask, useData, useRepeated } from "../api.js";
 import { Copies } from "../copies.js";
 import { Files } from "../files.js";
 import { scriptOf } from "../flow/script.js";
 import { asTyped, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
-import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, StateLine, TaskBar, useTicks, useWidth } from "../parts.js";
+import { hasEnded } from "../lists.js";
+import { Output } from "../output.js";
+import { Badge, checkpointText, Command, JobLink, Loaded, Panel, Progress, StateLine, TaskBar, useTicks, useWidth } from "../parts.js";
 import { Reason, useAwaitedNames, withNames } from "../reason.js";
+import { afterRetries, isRetryable } from "../retries.js";
 import { inputCells } from "../sweep/cells.js";
 import { UseOfAttempt } from "../use.js";
 import { mayChangeJobOf } from "../viewer.js";
@@ -14,15 +18,12 @@ import { FlowGraph } from "./flow.js";
 import { Tasks } from "./jobs.js";
 import { isSweep, SweepView } from "./sweep.js";
 
-const MAX_LOG_CHARACTERS = 200_000;
 const MAX_SPEC_CHARACTERS = 20_000;
-const COLOUR_CODES = new RegExp(`${String.fromCharCode(27)}\\[[\\d;]*m`, "g");
-const ENDED = ["succeeded", "failed", "cancelled"];
 
 /** The attempts as bars, from the submit to the end of the job. The outline before the first bar is the time it waited. */
 function Attempts({ job }) {
   const [width, box] = useWidth();
-  const isOpen = !ENDED.includes(job.state);
+  const isOpen = !hasEnded(job);
   useTicks(isOpen ? 1_000 : 60_000);
   const from = Date.parse(job.submitted_at);
   const until = Math.max(from + 1_000, isOpen ? nodeNow() : Date.parse(job.ended_at ?? job.submitted_at));
@@ -52,67 +53,33 @@ function Attempts({ job }) {
   </ol>`;
 }
 
-/** Why a waiting job waits, for each node. */
-function Explanation({ id }) {
-  const explanation = useData(`/v1/jobs/${id}/explain`, 5_000);
-  return html`<${Panel} title="Why it waits"><${Loaded} from=${explanation}>${({ nodes, ahead }) => html`
-    ${ahead > 0 && html`<p>${counted(ahead, "job")} ${ahead === 1 ? "is" : "are"} before it in the queue.</p>`}
-    <ul class="fits">${nodes.map((node) => html`<li key=${node.node}><b>${node.name}</b> ${node.fits ? "can run it when it has free resources" : asTyped(node.obstacle)}</li>`)}</ul>`}<//><//>`;
+/** Why a waiting job waits. The nodes that could run it matter only if it waits for one. */
+function Explanation({ job, names }) {
+  const explanation = useData(`/v1/jobs/${job.id}/explain`, 5_000);
+  return html`<${Panel} title="Why it waits"><${Loaded} from=${explanation}>${({ reason, waiting_for: condition, nodes, ahead }) => {
+    const isForNodes = condition === "resources" || condition === "fitting_node";
+    const listed = isForNodes || !nodes.some(({ fits }) => fits) ? nodes : [];
+    return html`
+      ${condition === "resume" ? html`<p>It is held, and starts only after its submitter or an administrator resumes it.</p>`
+        : condition === "jobs" && job.spec.after ? html`<p>It starts when:</p><${After} after=${job.spec.after} names=${names} />`
+        : condition && html`<p>${withNames(reason, names)}</p>`}
+      ${ahead > 0 && html`<p>${counted(ahead, "job")} ${ahead === 1 ? "is" : "are"} before it in the queue.</p>`}
+      <ul class="fits">${listed.map((node) => html`<li key=${node.node}><b>${node.name}</b> ${node.fits ? "can run it when it has free resources" : asTyped(node.obstacle)}</li>`)}</ul>`;
+  }}<//><//>`;
 }
 
-/** Reads the output of the job while it grows, and keeps its end. */
-function useLog(id) {
-  const [log, setLog] = useState({ text: "", isCut: false, error: null, isOver: false });
+/** Says where the job was submitted. Only the array or the schedule of a task stores that. */
+function Origin({ job }) {
+  const [parent, setParent] = useState(null);
   useEffect(() => {
-    const reading = new AbortController();
-    const read = async () => {
-      const answer = await fetch(urlOf(`/v1/jobs/${id}/logs?follow&attempt=all`), { signal: reading.signal });
-      if (!answer.ok) throw Object.assign(new Error((await answer.json()).error.message), { isFinal: answer.status < 500 });
-      const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
-      setLog({ text: "", isCut: false, error: null, isOver: false });
-      for (let part = await reader.read(); !part.done; part = await reader.read()) {
-        const { value } = part;
-        setLog((old) => {
-          const text = (old.text + value).replace(COLOUR_CODES, "");
-          return { ...old, text: text.slice(-MAX_LOG_CHARACTERS), isCut: old.isCut || text.length > MAX_LOG_CHARACTERS };
-        });
-      }
-      setLog((old) => ({ ...old, isOver: true }));
-    };
-    // The node may return, or a proxy may find another one.
-    const keepReading = () => read().catch((error) => {
-      if (reading.signal.aborted) return;
-      setLog((old) => ({ ...old, error }));
-      if (!error.isFinal) setTimeout(keepReading, RECONNECT_DELAY_MS);
-    });
-    keepReading();
-    return () => reading.abort();
-  }, [id]);
-  return log;
-}
-
-function Log({ id, name }) {
-  const { text, isCut, error, isOver } = useLog(id);
-  const [search, setSearch] = useState("");
-  const box = useRef(null);
-  const isAtEnd = useRef(true);
-  const lines = useMemo(() => {
-    const wanted = search.toLowerCase();
-    return wanted ? text.split("\n").filter((line) => line.toLowerCase().includes(wanted)) : null;
-  }, [text, search]);
-  useEffect(() => {
-    if (isAtEnd.current && box.current) box.current.scrollTop = box.current.scrollHeight;
-  }, [text, search]);
-  const note = (event) => {
-    const { scrollTop, scrollHeight, clientHeight } = event.target;
-    isAtEnd.current = scrollTop + clientHeight > scrollHeight - 20;
-  };
-  const find = html`<input type="search" placeholder="search the output" aria-label="Show only lines with this text" value=${search} onInput=${(event) => setSearch(event.target.value)} />
-    ${lines && html`<span class="quiet">${counted(lines.length, "line")}</span>`}`;
-  return html`<${Panel} title="Output" aside=${find}>
-    ${isCut && html`<p class="quiet">Only the end is shown. All of it: <${Command} text=${`flockwork logs ${name}`} /></p>`}
-    <pre ref=${box} onScroll=${note} tabindex="0" role="region" aria-label="Output of the job">${lines ? lines.join("\n") : text || (isOver ? "The job has written nothing." : "Nothing yet.")}</pre>
-    <${Problem} error=${error} /><//>`;
+    if (job.array) ask(`/v1/jobs/${job.array}`).then(setParent, () => setParent(null));
+  }, []);
+  const origin = job.spec.submitted_from ?? parent?.spec.submitted_from;
+  if (!origin) return null;
+  const changes = origin.has_changes ? "with uncommitted changes" : origin.has_untracked_files ? "with untracked files"
+    : origin.has_changes === false ? "clean" : "not checked for changes";
+  return html`<dt>from</dt><dd><code>${origin.directory}</code></dd>
+    ${origin.commit && html`<dt>commit</dt><dd><code title=${origin.commit}>${origin.commit.slice(0, 12)}</code>, ${changes}</dd>`}`;
 }
 
 /** Shows a result as text, if it is text. */
@@ -127,27 +94,23 @@ function Result({ job }) {
 const Input = ({ line }) => html`<${Panel} title="Input"><dl class="details">
   ${[...inputCells(line)].map(([path, text]) => html`<dt>${JSON.parse(path).join(".")}</dt><dd>${text.slice(0, 4_000)}</dd>`)}</dl><//>`;
 
-function Actions({ job }) {
-  const [isAsking, setAsking] = useState(false);
-  const isEnded = ENDED.includes(job.state);
-  const cancel = async () => {
-    await ask(`/v1/jobs/${job.id}`, { method: "DELETE" });
-    refresh();
+/** Reads a job. `now` is the job after its retries. The page of a sweep merges these itself. @param {string} id */
+async function readJob(id) {
+  const job = await ask(`/v1/jobs/${id}`);
+  if (isSweep(job)) return { job };
+  if (!job.steps) return { job, now: (await afterRetries([job]).catch(() => [job]))[0] };
+  const plan = hasEnded(job) && job.state !== "succeeded" ? await ask(`/v1/jobs/${job.id}/retry`).catch(() => null) : null;
+  if (!plan || plan.state === job.state) return { job, now: job };
+  return { job, now: { ...job, own: job, state: plan.state, reason: `${plan.state} with its retries; this run: ${job.reason}` } };
+}
+
+/** A retry leads to the new job. The pages of flows and arrays show their retries themselves. */
+function Actions({ job, now }) {
+  const show = ([id]) => {
+    if (id && !job.steps && !job.spec.array) location.hash = `#/jobs/${id}`;
   };
-  const pause = async () => {
-    await ask(`/v1/jobs/${job.id}/${job.paused ? "resume" : "pause"}`, { method: "POST" });
-    refresh();
-  };
-  const retry = async () => {
-    const { id } = await ask(`/v1/jobs/${job.id}/retry`, { method: "POST" });
-    location.hash = `#/jobs/${id}`;
-  };
-  return html`
-    ${job.spec.schedule && !isEnded && html`<button type="button" onClick=${pause}>${job.paused ? "Resume" : "Pause"}</button>`}
-    <button type="button" onClick=${() => setAsking(true)}>${isEnded ? "Retry…" : "Cancel…"}</button>
-    ${isAsking && (isEnded
-      ? html`<${Confirm} title="Retry this job?" action="Retry it" onConfirm=${retry} onClose=${() => setAsking(false)}><p>${job.tasks ? "The tasks that did not succeed become a new job." : "It becomes a new job with the same command."}</p><//>`
-      : html`<${Confirm} title="Cancel this job?" action="Cancel it" onConfirm=${cancel} onClose=${() => setAsking(false)}><p>A running attempt is stopped.</p><//>`)}`;
+  const isDone = job.steps && now.state === "succeeded";
+  return html`<${JobActions} noun=${job.steps ? "this flow" : "this job"} jobs=${[job]} retryable=${isRetryable(now) && !isDone ? [job] : []} onDone=${show} />`;
 }
 
 /** The jobs for which this one waits or has waited, and in which way they must end. */
@@ -183,34 +146,36 @@ function OnRequest({ summary, children }) {
 }
 
 export function Job({ id, filters }) {
-  const job = useData(`/v1/jobs/${id}`);
-  const names = useAwaitedNames(job.data);
-  return html`<${Loaded} from=${job}>${(data) => {
+  const job = useRepeated(() => readJob(id), 10_000, id);
+  const names = useAwaitedNames(job.data?.job);
+  return html`<${Loaded} from=${job}>${({ job: data, now }) => {
     const { spec, tasks, array } = data;
     const command = (spec.command ?? []).map(asTyped).map(shellWord).join(" ");
     const script = scriptOf(spec);
     const title = asTyped(data.name ?? spec.handler ?? (spec.command ?? []).join(" ")).slice(0, 200) || data.id;
-    const explanation = data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} id=${data.id} />`;
+    const explanation = data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} job=${data} names=${names} />`;
     return html`
       <p class="path"><a href="#/jobs">Jobs</a> / ${data.flow && html`<a href=${`#/jobs/${data.flow}`}>flow ${data.flow.slice(0, 8)}</a> / `}${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>
       ${isSweep(data) ? html`<${SweepView} job=${{ ...data, reason: withNames(data.reason, names) }} title=${title} filters=${filters}>${explanation}<//>` : html`
-        <div class="title"><h1>${title}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} />`}</div>
-        <${StateLine} state=${data.state} reason=${data.reason}><${Reason} job=${data} names=${names} /><//>
-        ${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${data.progress} />`}
+        <div class="title"><h1>${title}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} now=${now} />`}</div>
+        <${StateLine} state=${now.state} reason=${now.reason}>${now.own ? withNames(now.reason, names) : html`<${Reason} job=${data} names=${names} />`}<//>
+        ${now.run && html`<p class="notice">This page shows an earlier run. <${JobLink} id=${now.run}>Open the retry<//></p>`}
+        ${tasks ? html`<${TaskBar} tasks=${now.tasks ?? tasks} />` : html`<${Progress} progress=${data.progress} />`}
         ${array && spec.env?.FLOCKWORK_INPUT && html`<${Input} line=${spec.env.FLOCKWORK_INPUT} />`}
         ${data.steps ? html`<${FlowGraph} flow=${data} />` : explanation}
         ${tasks && !data.steps && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}`}
-      ${(spec.files_out || spec.sync) && data.attempts.length > 0 && !data.removed && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
+      ${(spec.files_out || spec.sync) && data.attempts.length > 0 && !data.removed && hasEnded(data) && html`<${Files} job=${data} />`}
       ${data.attempts.length > 0 && html`<${Panel} title="Attempts" aside=${html`<span class="legend"><span><i class="swatch waited"></i> waited</span></span>`}><${Attempts} job=${data} /><//>
         ${data.attempts.filter((attempt) => attempt.phase === "running" && !spec.handler).map((attempt) =>
           html`<${UseOfAttempt} key=${`${attempt.number}${attempt.node}`} job=${data} attempt=${attempt} />`)}
-        <${Log} id=${data.id} name=${nameOf(data)} />`}
+        <${Output} job=${data} name=${nameOf(data)} />`}
       <${Panel} title="Details"><dl class="details">
         ${script ? html`<dt>script</dt><dd><${Command} text=${script} /></dd>` : command && html`<dt>command</dt><dd><${Command} text=${command} /></dd>`}
         ${data.next_runs && html`<dt>next runs</dt><dd>${data.next_runs.map(moment).join(", ")}</dd>`}
         ${spec.after && html`<dt>starts when</dt><dd><${After} after=${spec.after} names=${names} /></dd>`}
         ${spec.queue && html`<dt>queue</dt><dd><${QueueLine} queue=${spec.queue} /></dd>`}
         <dt>submitted</dt><dd>${moment(data.submitted_at)}${data.spec.submitted_by && ` by ${data.spec.submitted_by}`}</dd>
+        <${Origin} job=${data} />
         ${data.retry_of && html`<dt>retry of</dt><dd><${JobLink} id=${data.retry_of} /></dd>`}
         ${data.hook_of && html`<dt>hook of</dt><dd><${JobLink} id=${data.hook_of} /></dd>`}
         ${data.hooks?.map((hook) => html`<dt>hook</dt><dd><${JobLink} id=${hook} /></dd>`)}

@@ -1,14 +1,16 @@
 // The view of all jobs. The address has the filters, so that people can share them.
 import { html, useEffect, useState } from "../vendor/preact-htm.js";
-import { ask, refresh, useData, useRepeated } from "../api.js";
+import { JobActions } from "../actions.js";
+import { ask, useData, useRepeated } from "../api.js";
 import { NO_TOKEN, ago, counted, moment, nameOf, nodeNow, shortId, span } from "../format.js";
-import { Badge, Confirm, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
+import { Badge, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
 import { withNames } from "../reason.js";
+import { afterRetries, isRetryable } from "../retries.js";
 import { mayChangeJobOf } from "../viewer.js";
 
 const PAGE = 100;
 const STATES = ["pending", "running", "succeeded", "failed", "cancelled"];
-const ENDED = ["succeeded", "failed", "cancelled"];
+const JOB_ID = /^[0-9a-f]{4,32}(\.\d+)?$/i;
 const SEARCH_DELAY_MS = 300;
 
 /** Returns the address of a list with some filters changed. An empty value removes a filter. */
@@ -27,13 +29,14 @@ export function addressWith(filters, changes, base = "#/jobs") {
 function JobRow({ job, names, isSelected, onSelect }) {
   const { id, title, state, node, progress, tasks } = job;
   const reason = withNames(job.reason, names);
+  const facts = [nameOf(job), job.retry_of && !job.array && "retry", job.submitted_by && `by ${job.submitted_by}`, job.input?.slice(0, 120)];
   const end = job.ended_at ? Date.parse(job.ended_at) : nodeNow();
   return html`
     <tr data-row data-state=${state} data-flow=${job.flow} tabindex="-1" aria-selected=${onSelect ? isSelected : undefined}
       onClick=${(event) => event.target.closest("a, input, label") || (location.hash = `#/jobs/${id}`)}>
       ${onSelect && html`<td class="select">${mayChangeJobOf(job.submitted_by) && html`<input type="checkbox" checked=${isSelected} aria-label=${`Select ${title}`} onChange=${() => onSelect(id)} />`}</td>`}
       <td class="state"><${Badge} state=${state} /></td>
-      <td class="title"><${JobLink} id=${id}>${title.slice(0, 120) || nameOf(job)}<//><code class="quiet">${nameOf(job)}${job.submitted_by && ` · by ${job.submitted_by}`}${job.input && ` · ${job.input.slice(0, 120)}`}</code></td>
+      <td class="title"><${JobLink} id=${id}>${title.slice(0, 120) || nameOf(job)}<//><code class="quiet" title=${job.input}>${facts.filter(Boolean).join(" · ")}</code></td>
       <td class="reason"><span title=${reason}>${reason}</span>${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${progress} />`}</td>
       <td class="node">${node?.name}${node && job.nodes > 1 ? ` +${job.nodes - 1}` : ""}</td>
       <td class="time" title=${ago(job.submitted_at)}>${moment(job.submitted_at)}</td>
@@ -65,24 +68,27 @@ export function JobRows({ jobs, selected, onSelect }) {
   </table>`;
 }
 
-/** Searches by name, or opens a job if the text is the id of one. */
-function Search({ filters }) {
-  const name = filters.get("name") ?? "";
-  const [text, setText] = useState(name.replace(/^\*(.*)\*$/, "$1"));
+/** A box whose text becomes a parameter of the address after a pause. It also follows the address, and is never replaced. */
+export function SearchBox({ value, onChange, ...attributes }) {
+  const [typed, setTyped] = useState(null);
   useEffect(() => {
-    const pattern = !text || /[*?]/.test(text) ? text : `*${text}*`;
-    if (pattern === name) return undefined;
-    const timer = setTimeout(() => location.replace(addressWith(filters, { name: pattern })), SEARCH_DELAY_MS);
+    if (typed === null || typed === value) return setTyped((now) => (now === typed ? null : now));
+    const timer = setTimeout(() => onChange(typed), SEARCH_DELAY_MS);
     return () => clearTimeout(timer);
-  }, [text]);
+  }, [typed, value]);
+  return html`<input type="search" value=${typed ?? value} ...${attributes} onInput=${(event) => setTyped(event.target.value)} />`;
+}
+
+/** Enter opens the job if the text is its id. */
+function Search({ filters }) {
   const open = async (event) => {
     event.preventDefault();
-    if (!/^[0-9a-f]{4,32}$/.test(text)) return;
-    const job = await ask(`/v1/jobs/${text}`).catch(() => null);
+    const job = await jobWithId(event.target.querySelector("input").value.trim());
     if (job) location.hash = `#/jobs/${job.id}`;
   };
   return html`<form role="search" onSubmit=${open}>
-    <input type="search" value=${text} placeholder="name or id" aria-label="Search by name or id; * stands for any text" onInput=${(event) => setText(event.target.value)} /></form>`;
+    <${SearchBox} value=${filters.get("search") ?? filters.get("name") ?? ""} placeholder="name, command or id" aria-label="Search by name, command or id; * stands for any text"
+      onChange=${(search) => location.replace(addressWith(filters, { search, name: null }))} /></form>`;
 }
 
 export function StateChoice({ filters, base }) {
@@ -98,39 +104,45 @@ const Pages = ({ filters, next, base, first, more }) => html`<p class="pages">
 
 const addressOf = (filters, more = {}) => {
   const query = new URLSearchParams({ fields: "short", limit: String(PAGE), ...more });
-  filters.forEach((value, name) => query.set(name, value));
+  filters.forEach((value, name) => query.set(name, value.trim()));
   return `/v1/jobs?${query}`;
 };
 
 /** The tasks of an array or the recent runs of a schedule, in the order of their numbers. */
 export function Tasks({ array, title, filters }) {
   const base = `#/jobs/${array}`;
-  const list = useData(addressOf(filters, { array }));
+  const list = useRepeated(() => readJobs(filters, { array }), 10_000, `${array}?${filters}`);
   return html`<${Panel} title=${title} aside=${html`<${StateChoice} filters=${filters} base=${base} />`}>
-    <${Loaded} from=${list}>${({ jobs, next_cursor: next }) => html`
+    <${Loaded} from=${list}>${({ jobs, next }) => html`
       ${jobs.length ? html`<${JobRows} jobs=${jobs} />` : html`<p class="quiet">No task is in this state. Tasks are created shortly before they run.</p>`}
       <${Pages} filters=${filters} next=${next} base=${base} first="first tasks" more="next tasks" />`}<//><//>`;
 }
 
 const userOf = (job) => job.submitted_by ?? NO_TOKEN;
 
-/** Reads a page of the list. @param {URLSearchParams} filters */
-async function readJobs(filters) {
-  const { jobs, next_cursor: next, missing, absent = [] } = await ask(addressOf(filters));
-  return { jobs, next, missing: [...new Set([...missing, ...absent.map(({ name }) => name)])] };
+/** Also finds tasks and flows, which the list leaves out. @param {string} text */
+async function jobWithId(text) {
+  const job = JOB_ID.test(text) ? await ask(`/v1/jobs/${text}`).catch(() => null) : null;
+  return job && { ...job, title: job.name ?? job.spec.command?.join(" ") ?? "", submitted_by: job.spec.submitted_by };
+}
+
+/** Reads a page of the list, as it is after the retries. @param {URLSearchParams} filters @param {object} [more] */
+export async function readJobs(filters, more = {}) {
+  let page = await ask(addressOf(filters, more));
+  // A search among many jobs can take several requests until its first match.
+  while (!page.jobs.length && page.next_cursor) page = await ask(addressOf(new URLSearchParams([...filters, ["cursor", page.next_cursor]]), more));
+  const { jobs, next_cursor: next, missing, absent = [] } = page;
+  const search = filters.get("search")?.trim().toLowerCase() ?? "";
+  const named = filters.size === 1 && !jobs.some(({ id }) => id.startsWith(search)) && await jobWithId(search);
+  const all = await afterRetries(named ? [named, ...jobs] : jobs);
+  const shown = all.filter(({ state }) => state === (filters.get("state") ?? state));
+  return { jobs: shown, retried: all.length - shown.length, next, missing: [...new Set([...missing, ...absent.map(({ name }) => name)])] };
 }
 
 /** Takes any name, and suggests the users of the listed jobs. */
 function UserChoice({ filters, jobs }) {
-  const user = filters.get("user") ?? "";
-  const [text, setText] = useState(user);
-  useEffect(() => setText(user), [user]);
-  useEffect(() => {
-    if (text === user) return undefined;
-    const timer = setTimeout(() => location.replace(addressWith(filters, { user: text })), SEARCH_DELAY_MS);
-    return () => clearTimeout(timer);
-  }, [text]);
-  return html`<input type="search" list="users" size="14" value=${text} placeholder="by any user" aria-label="User" onInput=${(event) => setText(event.target.value)} />
+  return html`<${SearchBox} list="users" size="14" value=${filters.get("user") ?? ""} placeholder="by any user" aria-label="User"
+      onChange=${(user) => location.replace(addressWith(filters, { user }))} />
     <datalist id="users">${[...new Set(jobs.map(userOf))].sort().map((name) => html`<option key=${name} value=${name} />`)}</datalist>`;
 }
 
@@ -139,7 +151,7 @@ function Filters({ filters, jobs }) {
   const node = filters.get("node") ?? "";
   const names = [...new Set([...(nodes.data?.nodes ?? []).map((member) => member.name), ...(node ? [node] : [])])];
   return html`<div class="filters">
-    <${Search} filters=${filters} key=${filters.get("name") ? "named" : "all"} />
+    <${Search} filters=${filters} />
     <${StateChoice} filters=${filters} />
     <select aria-label="Node" value=${node} onChange=${(event) => { location.hash = addressWith(filters, { node: event.target.value }); }}>
       <option value="">on any node</option>${names.map((name) => html`<option key=${name} value=${name} selected=${name === node}>on ${name}</option>`)}</select>
@@ -147,32 +159,11 @@ function Filters({ filters, jobs }) {
   </div>`;
 }
 
-/** Cancels or retries the selected jobs, after a question. */
-function Actions({ jobs, selected, onDone }) {
-  const [action, setAction] = useState(null);
-  const chosen = jobs.filter((job) => selected.has(job.id));
-  const open = chosen.filter((job) => !ENDED.includes(job.state));
-  const ended = chosen.filter((job) => ENDED.includes(job.state));
-  const send = async (path, list) => {
-    const answer = await ask(path, { method: "POST", body: { jobs: list.map((job) => job.id) } });
-    const refused = answer.jobs.filter((job) => job.error);
-    refresh();
-    if (refused.length) throw new Error(`${counted(refused.length, "job")} refused: ${refused[0].error.message}`);
-    onDone();
-  };
-  const questions = {
-    cancel: { title: `Cancel ${counted(open.length, "job")}?`, action: "Cancel them", run: () => send("/v1/jobs/cancel", open), text: "Running attempts are stopped." },
-    retry: { title: `Retry ${counted(ended.length, "job")}?`, action: "Retry them", run: () => send("/v1/jobs/retry", ended), text: "Each becomes a new job with the same command." },
-  };
-  const question = questions[action];
-  return html`<div class="selection" role="status">
-    <span>${counted(chosen.length, "job")} selected</span>
-    <button type="button" disabled=${!open.length} onClick=${() => setAction("cancel")}>Cancel ${open.length || ""}</button>
-    <button type="button" disabled=${!ended.length} onClick=${() => setAction("retry")}>Retry ${ended.length || ""}</button>
-    <button type="button" class="link" onClick=${onDone}>select none</button>
-    ${question && html`<${Confirm} title=${question.title} action=${question.action} onConfirm=${question.run} onClose=${() => setAction(null)}><p>${question.text}</p><//>`}
-  </div>`;
-}
+/** The buttons for the selected jobs. */
+const Selection = ({ chosen, onDone }) => html`<div class="selection" role="status">
+  <span>${counted(chosen.length, "job")} selected</span>
+  <${JobActions} jobs=${chosen.map((job) => job.own ?? job)} retryable=${chosen.filter(isRetryable)} onDone=${onDone} />
+  <button type="button" class="link" onClick=${onDone}>select none</button></div>`;
 
 /** Links to the running arrays that have tasks in this state. The list shows an array only under its own state. */
 function ArraysWithTasks({ state }) {
@@ -197,11 +188,12 @@ export function Jobs({ filters }) {
     <h1>Jobs</h1>
     <${Filters} filters=${filters} jobs=${list.data?.jobs ?? []} />
     ${filters.size === 1 && STATES.includes(state) && state !== "running" && html`<${ArraysWithTasks} state=${state} />`}
-    <${Loaded} from=${list}>${({ jobs, next, missing }) => html`
+    <${Loaded} from=${list}>${({ jobs, retried, next, missing }) => html`
       ${missing.length > 0 && html`<p class="notice">Some jobs may be missing: ${missing.join(", ")} did not answer.</p>`}
-      ${selected.size > 0 && html`<${Actions} jobs=${jobs} selected=${selected} onDone=${() => setSelected(new Set())} />`}
+      ${selected.size > 0 && html`<${Selection} chosen=${jobs.filter(({ id }) => selected.has(id))} onDone=${() => setSelected(new Set())} />`}
       ${jobs.length ? html`<section class="panel"><${JobRows} jobs=${jobs} selected=${selected} onSelect=${select} /></section>`
         : html`<p class="quiet">No job ${next && "on this page "}matches. <a href="#/jobs">Show all jobs</a></p>`}
+      ${retried > 0 && html`<p class="quiet">The list leaves out ${counted(retried, "job")} whose state a retry has changed.</p>`}
       <${Pages} filters=${filters} next=${next} first="newest jobs" more="older jobs" />`}
     <//>`;
 }

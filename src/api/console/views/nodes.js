@@ -31,10 +31,12 @@ function Impact({ node }) {
 }
 
 function Actions({ node }) {
-  const [isAsking, setAsking] = useState(false);
-  const isGone = ["down", "left"].includes(node.state);
-  const drains = node.state === "draining";
-  const close = () => setAsking(false);
+  // The dialog keeps the verb with which it was opened.
+  const [asked, setAsked] = useState(null);
+  const verb = ["down", "left"].includes(node.state) ? "Forget" : node.state === "draining" ? "Undrain" : "Drain";
+  const drains = asked === "Undrain";
+  const outdated = asked !== verb && `${node.name} is ${node.state} now.`;
+  const close = () => setAsked(null);
   const forget = async () => {
     await ask(`/v1/nodes/${node.id}`, { method: "DELETE" });
     refresh();
@@ -44,18 +46,18 @@ function Actions({ node }) {
     refresh();
   };
   const dialog = () => {
-    if (isGone) {
-      return html`<${Confirm} title=${`Forget ${node.name}?`} action="Forget it" onConfirm=${forget} onClose=${close}>
+    if (asked === "Forget") {
+      return html`<${Confirm} title=${`Forget ${node.name}?`} action="Forget it" outdated=${outdated} onConfirm=${forget} onClose=${close}>
         <p>Do this only if the machine will not return. The other nodes then stop waiting for it.</p><${Impact} node=${node} /><//>`;
     }
     const title = drains ? `Let ${node.name} take jobs again?` : `Take ${node.name} out of service?`;
     // Only the node itself accepts this request, and this page may ask no other node.
     const command = `flockwork ${drains ? "undrain" : "drain"} ${node.name}`;
-    return html`<${Confirm} title=${title} action=${node.is_self ? (drains ? "Undrain it" : "Drain it") : null} onConfirm=${drain} onClose=${close}>
+    return html`<${Confirm} title=${title} action=${node.is_self ? (drains ? "Undrain it" : "Drain it") : null} outdated=${outdated} onConfirm=${drain} onClose=${close}>
       ${!drains && html`<p>It finishes its jobs, hands their records to other nodes, and takes no new work. If it went down at once instead:</p><${Impact} node=${node} />`}
       ${!node.is_self && html`<p>Run <${Command} text=${command} /> or use <a href=${`${location.protocol}//${node.addresses.http}/#/nodes`}>its own console</a>.</p>`}<//>`;
   };
-  return html`<button type="button" onClick=${() => setAsking(true)}>${isGone ? "Forget…" : drains ? "Undrain…" : "Drain…"}</button>${isAsking && dialog()}`;
+  return html`<button type="button" onClick=${() => setAsked(verb)}>${verb}…</button>${asked && dialog()}`;
 }
 
 function NodeRow({ node, isMarked }) {
@@ -66,7 +68,7 @@ function NodeRow({ node, isMarked }) {
     <tr data-row tabindex="-1" class=${isMarked ? "marked" : ""} data-state=${node.state}>
       <td class="title"><a href=${`#/nodes?node=${encodeURIComponent(node.name)}`}>${node.name}</a>${node.is_self && html`<small>this page</small>`}</td>
       <td class="state"><${Badge} state=${node.state} /><small>since ${moment(node.since)}</small></td>
-      ${isGone ? html`<td colspan="4" class="quiet">Its jobs run on other nodes.</td>` : html`
+      ${isGone ? html`<td colspan="4" class="quiet">There are no current figures.</td>` : html`
         <td><${Meter} reserved=${slots.used} capacity=${slots.total} text=${`${slots.used} of ${counted(slots.total, "slot")}`}
           usedText=${node.backlog ? `${counted(node.backlog, "job")} waiting` : ""} />
           ${capacity.gpus > 0 && html`<${Meter} reserved=${load.used.gpus} capacity=${capacity.gpus} text=${`${+load.used.gpus.toFixed(2)} of ${counted(capacity.gpus, "GPU")} reserved`} />`}</td>

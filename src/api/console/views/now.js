@@ -1,11 +1,11 @@
 // The first view. It shows whether all is well, what just happened, and what a person should look at.
 import { html, useState } from "../vendor/preact-htm.js";
-import { useData } from "../api.js";
+import { useData, useRepeated } from "../api.js";
 import { Attention } from "../attention.js";
 import { count, counted, moment, nodeNow } from "../format.js";
 import { Badge, Command, Loaded, Panel, Problem } from "../parts.js";
 import { Timeline } from "../timeline.js";
-import { JobRows } from "./jobs.js";
+import { JobRows, readJobs } from "./jobs.js";
 
 const PERIODS = [[1, "1 min"], [10, "10 min"], [60, "1 h"], [720, "12 h"], [1440, "24 h"]];
 
@@ -58,7 +58,7 @@ function TimelinePanel() {
 }
 
 function RecentJobs() {
-  const jobs = useData(`/v1/jobs?fields=short&limit=${RECENT_JOBS}`);
+  const jobs = useRepeated(() => readJobs(new URLSearchParams(), { limit: RECENT_JOBS }), 10_000, "recent");
   return html`<${Panel} title="Latest jobs"><${Loaded} from=${jobs}>${(data) => html`<${JobRows} jobs=${data.jobs} />`}<//><//>`;
 }
 

@@ -1,8 +1,8 @@
 // The view of the ring. It shows which node decides for which part of all job ids.
 import { html, useMemo, useState } from "../vendor/preact-htm.js";
 import { useData } from "../api.js";
-import { byName, count, counted, moment, nodeNow, span } from "../format.js";
-import { Loaded, Panel } from "../parts.js";
+import { byName, count, counted, moment, nodeNow, span, withMoments } from "../format.js";
+import { Badge, Loaded, Panel } from "../parts.js";
 
 // A ring with more partitions draws this many arcs, each with the owner of most of its partitions.
 const MAX_ARCS = 256;
@@ -57,9 +57,25 @@ function Lookup({ partitions, nameOf, id, onInput }) {
       <p class="quiet">partition ${partition.partition} of ${count(partitions.length)}</p>`}</div>`;
 }
 
+/** The verdict on the cluster, and the table of `flockwork debug`. A member that is out of reach has no figures. */
+function Agreement({ verdict, node, members, ring, reports }) {
+  const row = ([id, { name, state, since }]) => html`<tr key=${id}><td class="title">${name}</td><td><${Badge} state=${state} /></td>
+    ${Object.entries({
+      for: span(nodeNow() - Date.parse(since)),
+      ring: ring.fingerprints[id] === ring.own ? "same" : ring.fingerprints[id]?.slice(0, 8),
+      sees: reports[id]?.members,
+      records: reports[id]?.records,
+      differing: reports[id]?.partitions_differing,
+    }).map(([column, value]) => html`<td data-column=${column}>${value ?? "–"}</td>`)}</tr>`;
+  return html`<${Panel} title="Do the nodes agree?" aside=${html`<span class="quiet">as ${members[node]?.name} sees it</span>`}>
+    <p class="verdict"><${Badge} state=${verdict.state} />: ${withMoments(verdict.reason)}</p>
+    <table class="members"><thead><tr>${["member", "state", "for", "ring", "sees", "records", "differing"].map((name) => html`<th>${name}</th>`)}</tr></thead>
+      <tbody>${Object.entries(members).sort(([, a], [, b]) => byName(a.name, b.name)).map(row)}</tbody></table><//>`;
+}
+
 /** What moves, and how long it still takes. */
 const Moves = ({ moving, missing_copies: missing, misplaced_copies: misplaced, partitions }) => html`<ul class="moves">
-  <li>${partitions.in_sync === partitions.total ? `All ${count(partitions.total)} partitions of this node are equal to the other copies.`
+  <li>${partitions.in_sync === partitions.total ? `All ${count(partitions.total)} partitions of this node are equal to the copies that it reaches.`
     : `${count(partitions.total - partitions.in_sync)} of ${count(partitions.total)} partitions of this node are being compared or copied.`}</li>
   ${moving && html`<li>${counted(moving.records_left || moving.waiting_to_be_sent, "job record")} of ${count(moving.records)} still to move since ${moment(moving.since)}${
     moving.records_per_second > 0 && moving.records_left > 0 ? `, about ${span((moving.records_left / moving.records_per_second) * 1000)} left` : ""}.</li>`}
@@ -73,7 +89,8 @@ export function Ring() {
   const [id, setId] = useState("");
   return html`
     <h1>Ring</h1>
-    <p class="lead">There is no manager. Each job id has a fixed place on this ring, and the next live node decides for it. All nodes compute the same ring, so they agree without asking each other.</p>
+    <p class="lead">There is no manager. Each job id has a fixed place on this ring, and the next live node decides for it. Each node computes the ring from the members that it sees.</p>
+    <${Loaded} from=${convergence}>${(data) => html`<${Agreement} ...${data} />`}<//>
     <${Loaded} from=${ring}>${({ shares, partitions }) => {
       const sorted = [...shares].sort((a, b) => byName(a.name, b.name));
       const colourOf = (node) => sorted.findIndex((share) => share.node === node) % COLOURS;
@@ -85,7 +102,7 @@ export function Ring() {
             <tbody>${sorted.map((share) => html`<tr key=${share.node}><td><i class="swatch" data-colour=${colourOf(share.node)}></i>${share.name}</td>
               <td>${((share.owned / partitions.length) * 100).toFixed(0)} %</td><td>${((share.active_replicas / partitions.length) * 100).toFixed(0)} %</td></tr>`)}</tbody></table></div><//>
         <div><${Panel} title="Find a job"><${Lookup} partitions=${partitions} nameOf=${nameOf} id=${id} onInput=${setId} /><//>
-          <${Panel} title="What moves"><${Loaded} from=${convergence}>${(data) => html`<${Moves} ...${data} />`}<//><//></div>
+          <${Panel} title="What moves">${convergence.data && html`<${Moves} ...${convergence.data} />`}<//></div>
       </div>`;
     }}<//>`;
 }

@@ -1,52 +1,40 @@
 // The view of a sweep: an array or a group of arrays, with its retries merged. The address has the user's choices.
 import { html, useEffect, useMemo, useState } from "../vendor/preact-htm.js";
-import { ask, refresh } from "../api.js";
+import { JobActions } from "../actions.js";
+import { refresh } from "../api.js";
 import { asTyped, count, counted, shortId } from "../format.js";
 import { hasEnded } from "../lists.js";
-import { Confirm, Panel, Problem, StateLine, TaskBar } from "../parts.js";
+import { Panel, Problem, StateLine, TaskBar } from "../parts.js";
+import { reasonOfTasks } from "../retries.js";
 import { lacksOutcome, useSweep } from "../sweep/loading.js";
 import { NO_RESULT } from "../sweep/outcome.js";
 import { Plot } from "../sweep/plot.js";
 import { columnsOf, csvOf, filtered, sorted } from "../sweep/sheet.js";
 import { Table } from "../sweep/table.js";
 import { mayChangeJobOf } from "../viewer.js";
-import { addressWith, StateChoice } from "./jobs.js";
+import { addressWith, SearchBox, StateChoice } from "./jobs.js";
 
 /** @typedef {import("../sweep/array.js").Task} Task */
 /** @typedef {{ sweep: import("../sweep/sweep.js").Sweep, tasks: Task[] }} Merged */
 /** @typedef {import("../lists.js").Job} Job */
 
-const SEARCH_DELAY_MS = 200;
 const MAX_LISTED_NUMBERS = 10;
 
 /** Returns whether the job is an array with a job for each task. Only such tasks have results. @param {Job} job */
 export const isSweep = ({ spec }) => Boolean(spec.array) && !spec.schedule && (spec.array.tasks_per_job ?? 1) === 1;
 
-/** Cancels all that still runs, or retries the jobs whose rows have not succeeded. @param {Merged} props */
+/** Cancels all that still runs, or retries the arrays that have rows without a success. @param {Merged} props */
 function Actions({ sweep, tasks }) {
-  const [question, setQuestion] = useState(null);
-  const open = sweep.jobs.filter((job) => !hasEnded(job)).map(({ id }) => id);
-  const unsuccessful = [...new Set(tasks.filter(({ state }) => state !== "succeeded").map(({ source }) => source))];
-  const offer = open.length ? { verb: "Cancel", jobs: open, text: "Running tasks are stopped." }
-    : { verb: "Retry", jobs: unsuccessful, text: "The tasks that did not succeed run again." };
-  const send = async () => {
-    const answer = await ask(`/v1/jobs/${question.verb.toLowerCase()}`, { method: "POST", body: { jobs: question.jobs } });
-    refresh();
-    const refused = answer.jobs.find((job) => job.error);
-    if (refused) throw new Error(refused.error.message);
-  };
-  return html`${offer.jobs.length > 0 && html`<button type="button" onClick=${() => setQuestion(offer)}>${offer.verb}…</button>`}
-    ${question && html`<${Confirm} title=${`${question.verb} this sweep?`} action=${`${question.verb} it`} onConfirm=${send} onClose=${() => setQuestion(null)}><p>${question.text}</p><//>`}`;
+  const unsuccessful = tasks.filter(({ state }) => state !== "succeeded");
+  const arrays = [...sweep.arrays.values()].filter((array) => unsuccessful.some(({ number }) => array.tasks.has(number)));
+  return html`<${JobActions} noun="this sweep" jobs=${sweep.jobs} retryable=${sweep.jobs.every(hasEnded) ? arrays.map(({ job }) => job) : []} />`;
 }
 
 /** Returns the state, the reason and the counts that one array with these tasks would have. @param {Merged} merged */
 function summaryOf({ sweep, tasks }) {
   const counts = { running: 0, pending: 0, failed: 0, cancelled: 0, succeeded: 0 };
   for (const { state } of tasks) counts[state] += 1;
-  const others = [[counts.failed, "failed"], [counts.cancelled, "cancelled"], [counts.running, "running"], [counts.pending, "waiting"]];
-  const retried = tasks.filter(({ source }) => sweep.retries.has(source)).length;
-  const reason = `${count(counts.succeeded)} of ${counted(tasks.length, "task")} succeeded`
-    + others.map(([number, word]) => (number ? `, ${count(number)} ${word}` : "")).join("") + (retried ? `; ${count(retried)} retried` : "");
+  const reason = reasonOfTasks(counts, tasks.filter(({ source }) => sweep.retries.has(source)).length);
   return { state: Object.keys(counts).find((state) => counts[state]), reason, tasks: counts };
 }
 
@@ -77,18 +65,6 @@ function Gaps({ tasks }) {
     ${lacking.length > MAX_LISTED_NUMBERS && ` and ${count(lacking.length - MAX_LISTED_NUMBERS)} more`}</p>`);
 }
 
-/** @param {{ filters: URLSearchParams, change: (changes: object) => void }} props */
-function Search({ filters, change }) {
-  const query = filters.get("where") ?? "";
-  const [typed, setTyped] = useState(null);
-  useEffect(() => {
-    if (typed === null || typed === query) return setTyped((now) => (now === typed ? null : now));
-    const timer = setTimeout(() => change({ where: typed }), SEARCH_DELAY_MS);
-    return () => clearTimeout(timer);
-  }, [typed, filters]);
-  return html`<input type="search" value=${typed ?? query} placeholder=${"text, or column<0.1"} aria-label="Filter the tasks" onInput=${(event) => setTyped(event.target.value)} />`;
-}
-
 /** @param {string} name @param {string} csv */
 function save(name, csv) {
   const href = URL.createObjectURL(new Blob([csv], { type: "text/csv" }));
@@ -99,10 +75,11 @@ function save(name, csv) {
 /** @param {{ job: Job, title: string, filters: URLSearchParams, children: any }} props `children` follow the state. */
 export function SweepView({ job, title, filters, children }) {
   const { sweep, tasks, error, prefer } = useSweep(job);
+  sweep.note(job);
   // The address may have only the first digits of the id. Another id would open the page anew.
   const base = location.hash.startsWith("#/jobs/") ? location.hash.split("?")[0] : `#/jobs/${job.id}`;
   const change = (changes) => location.replace(addressWith(filters, changes, base));
-  const columns = useMemo(() => columnsOf(tasks), [tasks]);
+  const columns = useMemo(() => columnsOf(tasks, (task) => sweep.codeOf(task)), [tasks]);
   const rows = useMemo(() => {
     const state = filters.get("state");
     const matching = filtered(tasks.filter((task) => !state || task.state === state), columns, filters.get("where") ?? "");
@@ -119,7 +96,7 @@ export function SweepView({ job, title, filters, children }) {
   }, [wantsCsv, tasks]);
   const tools = html`
     <span class="quiet" data-unread=${unread}>${rows.length < tasks.length && `${count(rows.length)} of `}${counted(tasks.length, "task")}${unread > 0 && `, still reading ${count(unread)}`}</span>
-    <${Search} filters=${filters} change=${change} />
+    <${SearchBox} value=${filters.get("where") ?? ""} placeholder=${"text, or column<0.1"} aria-label="Filter the tasks" onChange=${(where) => change({ where })} />
     <${StateChoice} filters=${filters} base=${base} />
     <button type="button" id="save" disabled=${!isWhole || wantsCsv} onClick=${() => setWantsCsv(true)}>${wantsCsv ? "Reading…" : "Save all as CSV"}</button>`;
   return html`
@@ -130,6 +107,8 @@ export function SweepView({ job, title, filters, children }) {
     <${Plot} tasks=${tasks} rows=${rows} columns=${columns} filters=${filters} change=${change} />
     <${Panel} title="Tasks" aside=${tools}>
       <${Gaps} tasks=${tasks} />
+      ${columns.some(({ name, kind }) => name === "code" && kind === "own") && html`<p class="notice">The rows ran different versions of the files.
+        ${" "}<code>flockwork fetch CODE --inputs --to DIR</code> returns one to its submitter.</p>`}
       <${Table} rows=${rows} columns=${columns} filters=${filters} change=${change} isRetry=${({ source }) => sweep.retries.has(source)} onShow=${prefer} />
       ${rows.length === 0 && sweep.isMerged && html`<p class="quiet">No task matches.</p>`}
     <//>`;
