@@ -25,7 +25,7 @@ from .system import state_folder, user_folder, write_private
 from .tokens import Token
 
 DEFAULT_PORT = 7070
-_SETTINGS = ("addr", "output", "on_failure", "on_end", "node")
+_SETTINGS = ("addr", "output", "on_failure", "on_end", "node_software", "node")
 _ADDRESS = re.compile(r"(?:(https?)://)?(\[[0-9a-fA-F:.]+\]|[\w.-]+)(?::([0-9]{1,5}))?/*")
 
 

@@ -281,6 +281,9 @@ enum ClusterCommand {
     /// Store the current directory as --sync does; only the Python package needs this command
     #[command(hide = true)]
     ClientProject(client_project::ClientProjectArgs),
+    /// Store an environment as --sync does; only the Python package needs this command
+    #[command(hide = true)]
+    ClientSoftware(submit::software::ClientSoftwareArgs),
     /// Simulate a network partition between these nodes and all others
     #[command(after_help = help::CUT)]
     Cut(cut::CutArgs),
@@ -456,6 +459,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
                 addresses,
                 hooks,
                 login,
+                node_software: sources.node_software()?,
                 printer,
                 json_array: None,
                 state: state.clone(),
@@ -613,6 +617,7 @@ fn perform<'a>(
         ClusterCommand::Logout => login::logout(session).boxed_local(),
         ClusterCommand::ClientConfig => login::client_config(session).boxed_local(),
         ClusterCommand::ClientProject(args) => client_project::client_project(session, args).boxed_local(),
+        ClusterCommand::ClientSoftware(args) => submit::software::client_software(session, args).boxed_local(),
         ClusterCommand::CurlConfig => login::curl_config(session).boxed_local(),
         ClusterCommand::Cut(args) => cut::cut(session, args).boxed_local(),
         ClusterCommand::Heal(args) => cut::heal(session, *args).boxed_local(),

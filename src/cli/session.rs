@@ -25,6 +25,8 @@ pub struct Session {
     /// The hooks of the settings file.
     pub(crate) hooks: Hooks,
     pub(crate) login: Option<Login>,
+    /// Whether jobs use the software of the nodes, even without `--node-software`.
+    pub(crate) node_software: Setting<bool>,
     pub printer: Printer,
     /// The results so far, if they are printed as one array.
     pub(crate) json_array: Option<JsonArray>,

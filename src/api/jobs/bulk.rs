@@ -39,6 +39,7 @@ use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::request::JobDraft;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
+use flockwork_model::spec::Software;
 use flockwork_model::time::duration;
 use flockwork_protocol::cancel_order::{self, JobToCancel};
 use flockwork_views::{BulkView, CancelOutcomeView, CancelledJob, CancelledView, ErrorBody};
@@ -78,6 +79,10 @@ pub(crate) struct RetryBody {
     /// these paths.
     #[serde(default)]
     files_in: BTreeMap<String, FileRef>,
+    /// New values of the field `software`, by the ids of the stored directories that they replace.
+    #[serde(default)]
+    #[schema(value_type = BTreeMap<String, Software>)]
+    software: BTreeMap<ObjectId, Software>,
     /// `true`: each new job or task continues from the checkpoint of the old one, and keeps its files of `files_out`.
     /// Without `flow`, a job is refused if one of its retries has a newer checkpoint.
     #[serde(default)]
@@ -196,8 +201,20 @@ pub(crate) async fn retry(
     let key = key_of(&headers)?;
     let from = submitted_from(&app, &headers)?;
     let _turn = app.turn(Work::BulkRequest).await;
-    let RetryBody { jobs, flow, project, files_in, resume, replaced, cpus, memory, gpus, timeout, total_timeout } =
-        read_json(&body, JOBS_EXAMPLE)?;
+    let RetryBody {
+        jobs,
+        flow,
+        project,
+        files_in,
+        software,
+        resume,
+        replaced,
+        cpus,
+        memory,
+        gpus,
+        timeout,
+        total_timeout,
+    } = read_json(&body, JOBS_EXAMPLE)?;
     if flow && !replaced.is_empty() {
         return Err(ApiError::invalid("replaced", "is not allowed with `flow`"));
     }
@@ -220,6 +237,11 @@ pub(crate) async fn retry(
     }
     for draft in drafts.iter_mut().flatten() {
         renew_commit(&mut draft.spec, from.as_deref());
+        if let Some(old) = &mut draft.spec.software
+            && let Some(new) = software.get(&old.files.id)
+        {
+            **old = new.clone();
+        }
     }
     NewInputs::new(project, files_in, from).give_to(&app, &mut drafts).await;
     // In a flow, the new limits are for the steps that have failed, and not for those that wait for them.

@@ -322,7 +322,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         note_newer_retry(&client, old).await;
     }
     Box::pin(crate::submit::submitted_from::read(session)).await;
-    let remarks = args.inputs.store(&client, &samples, &mut body).await?;
+    let remarks = args.inputs.store(session, &client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;
     let (mut new, mut retried_before) = (Vec::new(), 0);
     if let Some(group) = group {

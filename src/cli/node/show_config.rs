@@ -18,6 +18,7 @@ pub(crate) fn show(session: &Session, output: &Setting<OutputForm>, plan: &NodeP
         ("output", serde_json::to_value(output.value).ok(), output.source.clone()),
         of_file("on_failure", &sources.file.on_failure),
         of_file("on_end", &sources.file.on_end),
+        ("node_software", Some(session.node_software.value.into()), session.node_software.source.clone()),
     ];
     let node = plan.entries();
     match session.printer.form {

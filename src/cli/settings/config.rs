@@ -44,6 +44,7 @@ pub(crate) struct SettingsFile {
     pub(crate) output: Option<OutputForm>,
     pub(crate) on_failure: Option<String>,
     pub(crate) on_end: Option<String>,
+    pub(crate) node_software: Option<bool>,
     pub(crate) node: NodeTable,
 }
 
@@ -163,6 +164,16 @@ impl<'a> Sources<'a> {
             }
             (None, Some(value)) => Setting { value, source: Source::File },
             (None, None) => Setting { value: default, source: Source::Default },
+        }
+    }
+
+    pub(crate) fn node_software(&self) -> Result<Setting<bool>, Failure> {
+        const VARIABLE: &str = "FLOCKWORK_NODE_SOFTWARE";
+        match std::env::var(VARIABLE).unwrap_or_default().as_str() {
+            "" => Ok(self.settle("node_software", None, self.file.node_software, false)),
+            "1" | "true" => Ok(Setting { value: true, source: Source::Environment }),
+            "0" | "false" => Ok(Setting { value: false, source: Source::Environment }),
+            other => Err(Failure::usage(format!("{VARIABLE} is `{other}`: write 1 or 0"))),
         }
     }
 

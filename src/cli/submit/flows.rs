@@ -38,6 +38,7 @@ const MAX_SUBMITS: usize = 4;
 
 /// Reads a flow, and stores its local files. Without a client, only computes their ids.
 async fn read(
+    session: &Session,
     client: Option<&Client>,
     args: &SubmitArgs,
     (file, text): (&str, &str),
@@ -51,6 +52,7 @@ async fn read(
         flow.hooks = args.options.hooks.or(&flow.hooks);
         defaults.check_effect(name, &flow.specs())?;
         flow.store_inputs(client, directory, &args.options).await.map_err(with_names_of_columns)?;
+        Box::pin(args.options.add_software(session, client.is_none(), flow.specs_mut())).await?;
         Ok::<_, Failure>(flow)
     };
     let since = SystemTime::now();
@@ -89,7 +91,8 @@ pub(super) async fn schedule_of(
     }
     let (key, after) = (options.key.take(), std::mem::take(&mut options.after));
     let client = (!args.dry_run).then(|| session.client().map(with_short_lease)).transpose()?;
-    let flow = read(client.as_ref(), args, (file, text), FileDefaults::new(&options, args.tasks_per_job)?).await?;
+    let flow =
+        read(session, client.as_ref(), args, (file, text), FileDefaults::new(&options, args.tasks_per_job)?).await?;
     let mut spec = Spec { key, after, schedule: schedule(args).map(Box::new), ..whole(session, &flow, &options)? };
     if spec.steps.is_empty() || !fits(&spec) {
         let message = format!("{}: a scheduled flow has 1 to 2,000 steps, and at most 1 MiB", text::name_of(file));
@@ -109,14 +112,14 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     }
     let defaults = file_defaults(args)?;
     if args.dry_run {
-        let flow = read(None, args, (file, text), defaults).await?;
+        let flow = read(session, None, args, (file, text), defaults).await?;
         for (field, command) in flow.hooks.or(&session.hooks).fields() {
             note(&format!("the flow as a whole has {field}: {}", printable(command)));
         }
         return dry_run(session, &flow.specs());
     }
     let client = with_short_lease(session.client()?.persistent());
-    let flow = read(Some(&client), args, (file, text), defaults).await?;
+    let flow = read(session, Some(&client), args, (file, text), defaults).await?;
     flow.check_sizes()?;
     flow.check_secrets(&client).await?;
     // `--key` applies to each step. So a repeated submit is a new flow, which finds the steps of the first one.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -28,6 +28,7 @@ use super::doubts::job_memory;
 use super::hooks::Hooks;
 use super::input_files::leases::with_short_lease;
 use super::input_files::{self, InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
+use super::software::{SentSoftware, SoftwareSender, environments_among};
 use crate::client::work::Works;
 use crate::job_names::{Intent, Named, full_id};
 use crate::output::error::{Failure, Kind};
@@ -77,13 +78,20 @@ pub(crate) struct JobOptions {
     #[arg(short = 'i', conflicts_with = "stdin")]
     pub(super) pass_input: bool,
     /// Send the current directory, and start the job in a copy of it. Leaves out what .gitignore and .flockworkignore
-    /// name, and .git, .env, virtual environments and caches. The job gets the PATH of its node
+    /// name, and .git, .env and caches. The nodes build a copy of your active environment
     #[arg(long, conflicts_with = "cwd")]
     pub(crate) project: bool,
     /// Run in a copy of the current directory, and bring back the files that the command creates or changes. Also sends
     /// what Git ignores. Moves deleted files to .flockwork-trash, and overwrites no change made here meanwhile
     #[arg(long, conflicts_with = "cwd")]
     pub(crate) sync: bool,
+    /// With --sync or --project: use the programs and packages of the nodes, and send neither your environment nor uv or pixi
+    #[arg(long)]
+    node_software: bool,
+    #[arg(skip)]
+    software: Option<SentSoftware>,
+    #[arg(skip)]
+    input_environments: Vec<PathBuf>,
     #[arg(skip)]
     taken_out: TakenOut,
     /// Send a file or directory to the job, which then starts in a directory of its own. NAME is its path there. With
@@ -358,19 +366,19 @@ impl JobOptions {
         tasks: &[Task],
     ) -> Result<(), Failure> {
         let project = ProjectKind::of_options(self.project, self.sync);
-        self.store(session, is_dry_run, command.first().map(String::as_str), tasks, project).await
+        self.store(session, is_dry_run, command, tasks, project).await
     }
 
     /// Stores the files of `--in` and `--data` for a flow. Its project depends on the steps, and is stored with their files.
     pub(crate) async fn store_inputs_of_flow(&mut self, session: &Session, is_dry_run: bool) -> Result<(), Failure> {
-        self.store(session, is_dry_run, None, &[], None).await
+        self.store(session, is_dry_run, &[], &[], None).await
     }
 
     async fn store(
         &mut self,
         session: &Session,
         is_dry_run: bool,
-        program: Option<&str>,
+        command: &[String],
         tasks: &[Task],
         project: Option<ProjectKind>,
     ) -> Result<(), Failure> {
@@ -385,12 +393,60 @@ impl JobOptions {
         self.taken_out.add(inputs.taken_out());
         let mut project = project.map(|kind| Project::scan(kind, &self.taken_out)).transpose()?;
         project.iter_mut().for_each(|project| project.is_cached = self.cache);
+        self.input_environments =
+            environments_among(inputs.local_paths().chain(project.iter().flat_map(Project::local_paths)));
+        // This upload comes first, because it can take longer than the lease of the others.
+        if let Some(project) = &mut project {
+            let job = Spec { command: command.to_vec(), ..self.needs() };
+            self.software = Box::pin(self.software_sender(session, is_dry_run)?.send_for(&job)).await?;
+            if let Some(software) = &self.software {
+                project.note_sent_environment(software.origin());
+            }
+        }
+        let is_in_environment = |program: &str| self.software.as_ref().is_some_and(|software| software.has(program));
+        let program = command.first().map(String::as_str).filter(|program| !is_in_environment(program));
         for program in program.filter(|_| has_files).into_iter().chain(scripts.iter().map(String::as_str)) {
             inputs.add_program(here, program, project.as_ref())?;
         }
         let client = if is_dry_run { None } else { Some(with_short_lease(session.client()?)) };
         self.stored = inputs.store_with(client.as_ref(), project.as_ref()).await?;
         Ok(())
+    }
+
+    fn software_sender(&self, session: &Session, is_dry_run: bool) -> Result<SoftwareSender, Failure> {
+        SoftwareSender::new(session, is_dry_run, self.node_software, self.input_environments.clone())
+    }
+
+    /// Gives the specs or steps of a file their software, if they get the current directory.
+    pub(crate) async fn add_software(
+        &self,
+        session: &Session,
+        is_dry_run: bool,
+        specs: Vec<&mut Value>,
+    ) -> Result<(), Failure> {
+        if self.project || self.sync {
+            let mut sender = self.software_sender(session, is_dry_run)?;
+            for spec in specs {
+                sender.add_to(spec).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a spec with only the fields on which the software of the job depends.
+    fn needs(&self) -> Spec {
+        let driver = match self.driver.as_deref() {
+            Some("container") => Driver::Container,
+            None if self.image.is_some() => Driver::Container,
+            _ => Driver::Process,
+        };
+        Spec {
+            driver,
+            env: self.env.iter().cloned().collect(),
+            secrets: self.secrets.iter().cloned().collect(),
+            gpus: self.gpus.or(self.gpu_mem.map(|_| Gpus { millis: 1_000 })).unwrap_or_default(),
+            ..Spec::default()
+        }
     }
 
     /// Returns the file with the job's standard input. `-` is the standard input of this command.
@@ -417,18 +473,13 @@ impl JobOptions {
             "all" => Durability::All,
             _ => Durability::Majority,
         };
-        let driver = match self.driver.as_deref() {
-            Some("container") => Driver::Container,
-            None if self.image.is_some() => Driver::Container,
-            _ => Driver::Process,
-        };
+        let Spec { driver, env, secrets, gpus, .. } = self.needs();
         let wrong = |text: &String, error: String| Failure::usage(format!("--after {text}: {error}"));
         let after = self.after.iter().map(|text| text.parse().map_err(|error| wrong(text, error)));
         let source = |(name, job): &(String, String)| match job.parse::<ObjectId>() {
             Ok(id) => Ok((name.clone(), id)),
             Err(error) => Err(Failure::usage(format!("--files-from {name}={job}: {error}"))),
         };
-        let env = self.env.iter().cloned().collect();
         let mut context = SubmitContext::read(driver, self.cwd.as_deref(), &env)?;
         let has_own_dir = self.own_dir || self.checkpoint.is_some();
         if has_own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
@@ -449,7 +500,7 @@ impl JobOptions {
             cwd_origin: if cwd_optional { super::current_dir::origin(None) } else { None },
             submitter_env,
             user: self.user.clone(),
-            secrets: self.secrets.iter().cloned().collect(),
+            secrets,
             api: self.api.as_ref().and_then(|role| role.parse().ok()),
             umask: self.umask.clone(),
             limits: self.limit.iter().copied().collect(),
@@ -457,7 +508,7 @@ impl JobOptions {
             cpus: self.cpus.unwrap_or_default(),
             memory: self.mem.unwrap_or_default(),
             slots: self.slots,
-            gpus: self.gpus.or(self.gpu_mem.map(|_| Gpus { millis: 1_000 })).unwrap_or_default(),
+            gpus,
             resources: self.resources.iter().cloned().collect(),
             require: required_labels(&self.require),
             timeout: self.timeout,
@@ -503,6 +554,9 @@ impl JobOptions {
         spec.source_groups.clone_from(&self.source_groups);
         spec.sync = self.sync;
         spec.checkpoint.clone_from(&self.checkpoint);
+        if let Some(software) = &self.software {
+            software.add_to(&mut spec);
+        }
         tidy_paths(&mut spec);
         Ok(spec)
     }

@@ -25,6 +25,7 @@ mod report;
 pub(super) mod run;
 pub(super) mod send;
 pub(super) mod sigterm;
+pub(crate) mod software;
 mod spec_file;
 mod spec_sources;
 pub(super) mod submitted_from;
@@ -140,6 +141,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if specs.is_empty() {
         note("nothing to submit: the input is empty");
         return Ok(exit::SUCCESS);
+    }
+    if matches!(spec_file, Some((_, SpecFile::Json(_)))) {
+        Box::pin(args.options.add_software(session, args.dry_run, specs.iter_mut().collect())).await?;
     }
     if !matches!(spec_file, Some((_, SpecFile::Flow(_)))) {
         args.options.hooks.or(&session.hooks).add_as_defaults(&mut specs);

@@ -47,8 +47,19 @@ const OF_MACHINE: [&str; 22] = [
 ];
 
 /// Variables that name the caller's directories and account. If files are sent, the nodes need not have them.
-const OF_ACCOUNT: [&str; 9] =
-    ["CONDA_*", "HOME", "LD_LIBRARY_PATH", "LOGNAME", "OLDPWD", "PWD", "PYTHONHOME", "USER", "XDG_*"];
+const OF_ACCOUNT: [&str; 11] = [
+    "CONDA_*",
+    "HOME",
+    "LD_LIBRARY_PATH",
+    "LOGNAME",
+    "MAMBA_*",
+    "OLDPWD",
+    "PIXI_*",
+    "PWD",
+    "PYTHONHOME",
+    "USER",
+    "XDG_*",
+];
 
 /// Variables that differ between two terminals or logins of one user. Tasks get them, but `--resume` does not compare them.
 const OF_TERMINAL: &str = "\

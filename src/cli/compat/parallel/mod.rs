@@ -92,7 +92,8 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let shared_since = (!keeps_shared && (cleans_up || is_stream || args.input.pipe)).then(SystemTime::now);
     let of_shared = if keeps_shared { &client } else { &*uploader };
     let mut fingerprints = journal.fingerprints();
-    let shared = specs.store_inputs(of_shared, args, &words.command, &builder.paths, fingerprints.as_mut()).await?;
+    let shared =
+        specs.store_inputs(session, of_shared, args, &words.command, &builder.paths, fingerprints.as_mut()).await?;
     if let Some(mut fingerprints) = fingerprints {
         specs.add_settings_to(&mut fingerprints);
         let collectable = journal.collectable(session, args.resume_failed).await?;

@@ -67,6 +67,9 @@ pub(crate) struct ParallelArgs {
     /// Run each task in a copy of the current directory, and bring back the files that it creates or changes
     #[arg(long, conflicts_with = "wd")]
     pub(super) sync: bool,
+    /// With --sync or --project: use the programs and packages of the nodes, and send neither your environment nor uv or pixi
+    #[arg(long)]
+    pub(super) node_software: bool,
     /// Send a file or directory that the tasks only read. They start in directories of their own. May be repeated
     #[arg(long, value_name = "[NAME=]PATH", conflicts_with = "wd")]
     pub(super) data: Vec<InputFile>,

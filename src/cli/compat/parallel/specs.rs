@@ -22,9 +22,11 @@ use super::task::Task;
 use super::template::quoted;
 use crate::client::Client;
 use crate::output::error::Failure;
+use crate::session::Session;
 use crate::submit::context::SubmitContext;
 use crate::submit::current_dir;
 use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
+use crate::submit::software::{SoftwareSender, environments_among};
 use crate::submit::warnings::warn;
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
@@ -149,6 +151,7 @@ impl Specs {
     /// Stores the files that all tasks get. The tasks then start in directories of their own.
     pub(super) async fn store_inputs(
         &mut self,
+        session: &Session,
         client: &Client,
         args: &ParallelArgs,
         command: &[String],
@@ -165,10 +168,24 @@ impl Specs {
         let shared = inputs.shared();
         let mut taken_out = inputs.taken_out().clone();
         taken_out.local.extend(args.joblog.iter().map(|file| file.trim_start_matches('+').into()));
-        let project = args.project_kind().map(|kind| Project::scan(kind, &taken_out)).transpose()?;
+        let mut project = args.project_kind().map(|kind| Project::scan(kind, &taken_out)).transpose()?;
+        let mut software = None;
+        if let Some(project) = &mut project {
+            let environments = environments_among(inputs.local_paths().chain(project.local_paths()));
+            let mut sender = SoftwareSender::new(session, false, args.node_software, environments)?;
+            // Without a command, the inputs are commands.
+            let line = if command.is_empty() { "{}".to_owned() } else { command.join(" ") };
+            let job = Spec { command: vec!["sh".to_owned(), "-c".to_owned(), line], ..self.template.clone() };
+            software = Box::pin(sender.send_for(&job)).await?;
+            if let Some(software) = &software {
+                project.note_sent_environment(software.origin());
+                software.add_to(&mut self.template);
+            }
+        }
         if sends_program
             && !paths.has_transfers()
             && let Some(program) = program_of(command)
+            && !software.is_some_and(|software| software.has(program))
         {
             inputs.add_program(here, program, project.as_ref())?;
         }

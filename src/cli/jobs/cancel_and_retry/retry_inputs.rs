@@ -17,7 +17,9 @@ use serde_json::Value;
 use crate::client::Client;
 use crate::jobs::fetch::sync::SyncedDir;
 use crate::output::error::Failure;
+use crate::session::Session;
 use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, ProjectKind, TakenOut, tasks_in};
+use crate::submit::software::SoftwareSender;
 use crate::submit::warnings::warn;
 
 /// The number of old jobs, and of the tasks of an array, that the command looks at.
@@ -46,6 +48,7 @@ impl RetryInputs {
     /// Stores the new files, and names them in the body of the request. Returns the messages for a successful retry.
     pub(super) async fn store(
         &self,
+        session: &Session,
         client: &Client,
         old: &[JobView],
         body: &mut Value,
@@ -60,6 +63,7 @@ impl RetryInputs {
         }
         let kind = if is_synced { ProjectKind::Synced } else { ProjectKind::Plain };
         let mut replaced = BTreeSet::new();
+        let mut keeps_software = false;
         if self.has_any() {
             let tasks = match old {
                 [only] if self.inputs.iter().any(InputFile::is_for_each_task) => tasks_in(only.spec.array.as_deref())?,
@@ -67,6 +71,9 @@ impl RetryInputs {
             };
             let inputs = LocalInputs::scan(Path::new(""), &self.inputs, &[], &tasks)?;
             let project = (self.project || self.sync).then(|| scan_project(kind, old, &inputs)).transpose()?;
+            if project.is_some() {
+                keeps_software = !Box::pin(renew_software(session, old, body)).await?;
+            }
             let mut files_in = inputs.store_with(Some(client), project.as_ref()).await?.files_in;
             replaced = files_in.keys().map(|name| plain_path(name)).collect();
             if project.is_some() {
@@ -76,6 +83,12 @@ impl RetryInputs {
         }
         let kept = old.iter().flat_map(input_names).filter(|name| !replaced.contains(&plain_path(name)));
         let mut remarks: Vec<String> = remark_of_old_files(kind, &kept.collect()).into_iter().collect();
+        if keeps_software {
+            remarks.push(
+                "the retry uses the old copy of the environment; to send its current state, activate it first"
+                    .to_owned(),
+            );
+        }
         let gets_state = old.iter().filter_map(|job| job.spec.checkpoint.as_ref()).any(|path| replaced.contains(path));
         if body["resume"] != true && !gets_state && has_checkpoint(client, old).await {
             remarks
@@ -83,6 +96,20 @@ impl RetryInputs {
         }
         Ok(remarks)
     }
+}
+
+/// Gives the jobs today's state of their environments. Returns `false` if this shell has another one, which no job gets.
+async fn renew_software(session: &Session, old: &[JobView], body: &mut Value) -> Result<bool, Failure> {
+    let mut sender = SoftwareSender::new(session, false, false, Vec::new())?;
+    let mut has_renewed_all = true;
+    for job in old {
+        let Some(software) = &job.spec.software else { continue };
+        match sender.send_successor(&job.spec, software.files.id).await? {
+            Some(new) => body["software"][software.files.id.to_string()] = serde_json::to_value(new)?,
+            None => has_renewed_all &= software.arch.is_none(),
+        }
+    }
+    Ok(has_renewed_all)
 }
 
 fn input_names(job: &JobView) -> impl Iterator<Item = &str> {

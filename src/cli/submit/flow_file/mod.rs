@@ -152,6 +152,10 @@ impl Flow {
         Ok(())
     }
 
+    pub(super) fn specs_mut(&mut self) -> Vec<&mut Value> {
+        self.steps.iter_mut().map(|step| &mut step.spec).collect()
+    }
+
     /// Returns the specs for `--dry-run`. In them, `after` has the names of steps instead of ids.
     pub(crate) fn specs(&self) -> Vec<Value> {
         let names: BTreeMap<&str, &str> = self.steps.iter().map(|step| (&*step.name, &*step.name)).collect();

@@ -3,6 +3,7 @@
 //! Each path of the job has one source. `--data` takes its paths out of the directories of `--in`, and both take theirs
 //! out of the project.
 
+mod bundle;
 mod cached_sync;
 pub(crate) mod client_project;
 mod deletions;
@@ -42,6 +43,7 @@ use super::job_options::check;
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
+pub(crate) use bundle::{Bundle, cache_dir_for};
 pub(crate) use cached_sync::{entries_of, note_printed_table, producer_of};
 pub(crate) use deletions::Deletions;
 pub(crate) use ledger::{Fact, Ledger};

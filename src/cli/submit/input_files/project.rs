@@ -172,6 +172,12 @@ impl Project {
         self.listing.has(path)
     }
 
+    /// Keeps the messages from saying that the job lacks this environment, of which it gets a copy in another way.
+    pub(crate) fn note_sent_environment(&mut self, prefix: &Path) {
+        let Some(prefix) = real_path(prefix) else { return };
+        self.listing.ignored.retain(|dir| !real_path(Path::new(dir)).is_some_and(|dir| prefix.starts_with(dir)));
+    }
+
     pub(super) fn file_count(&self) -> usize {
         self.listing.file_count()
     }
@@ -268,7 +274,7 @@ pub(super) fn note_changed_files(changed: &BTreeSet<&String>) {
 }
 
 /// Refuses a project with paths whose names suggest a secret.
-fn refuse_undecided(paths: &BTreeSet<String>) -> Result<(), Failure> {
+pub(super) fn refuse_undecided(paths: &BTreeSet<String>) -> Result<(), Failure> {
     let (Some(names), Some(first)) = (path_list(paths.iter()), paths.first()) else { return Ok(()) };
     let line = format!("/{}", quoted_pattern(first));
     Err(Failure::usage(format!("--in: these may be secret, so nothing was sent: {names}"))
@@ -318,7 +324,7 @@ impl StoredProject {
 }
 
 /// Refuses a project that is too large, and names its largest directories and files.
-fn check_limits(listing: &Listing) -> Result<(), Failure> {
+pub(super) fn check_limits(listing: &Listing) -> Result<(), Failure> {
     let (files, bytes) = (listing.file_count(), listing.files.values().map(|file| file.size).sum::<u64>());
     if files <= MAX_TREE_FILES && bytes <= MAX_PROJECT_BYTES {
         return Ok(());

@@ -195,6 +195,12 @@ impl Listing {
             .retain(|name| !name.trim_end_matches('/').rsplit_once('/').is_some_and(|(dir, _)| is_within(dir, &empty)));
     }
 
+    /// Adds the files and links of another listing as the directory `dir`.
+    pub(super) fn add_below(&mut self, dir: &str, other: Self) {
+        self.files.extend(other.files.into_iter().map(|(name, file)| (joined(dir, &name), file)));
+        self.links.extend(other.links.into_iter().map(|(name, target)| (joined(dir, &name), target)));
+    }
+
     /// A directory stays while it has an entry.
     pub(super) fn remove(&mut self, is_removed: impl Fn(&str) -> bool) {
         self.files.retain(|name, _| !is_removed(name));

@@ -23,12 +23,17 @@ const WITHHELD_VARIABLE: &str = "FLOCKWORK_WITHHELD";
 /// A heuristic: a variable holds a credential if a word of its name has such an end, as in `PGPASSWORD` or `HF_TOKEN`.
 const CREDENTIAL_WORDS: [&str; 7] = ["CREDENTIALS", "KEY", "PASSPHRASE", "PASSWD", "PASSWORD", "SECRET", "TOKEN"];
 
+/// Whether the name of a variable, or one in a list of names, suggests a credential.
+pub fn suggests_credential(names: &str) -> bool {
+    let names = names.to_ascii_uppercase();
+    let mut words = names.split(|c: char| !c.is_ascii_alphabetic());
+    words.any(|word| CREDENTIAL_WORDS.iter().any(|end| word.ends_with(end)))
+}
+
 impl Spec {
     /// Whether the name of an inherited variable suggests a credential. The names outlast `rm`.
     pub fn inherits_credential(&self) -> bool {
-        let Some(names) = self.env.get(NAMES_VARIABLE).map(|names| names.to_ascii_uppercase()) else { return false };
-        let mut words = names.split(|c: char| !c.is_ascii_alphabetic());
-        words.any(|word| CREDENTIAL_WORDS.iter().any(|end| word.ends_with(end)))
+        self.env.get(NAMES_VARIABLE).is_some_and(|names| suggests_credential(names))
     }
 
     /// Marks these variables as inherited.
