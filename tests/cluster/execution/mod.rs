@@ -13,4 +13,5 @@ mod ordinary_programs;
 mod output;
 mod priorities;
 mod processors;
+mod software;
 mod start_costs;
