@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::flow_steps::flows_of;
+use super::history::word_after_retry;
 use super::since::Since;
 use crate::client::Client;
 use crate::client::call::{read_answer, read_item};
@@ -36,6 +37,9 @@ const MAX_RESERVED_ENTRIES: usize = 1 << 18;
 
 /// The jobs behind a cut table are counted up to this number.
 const MAX_COUNTED_JOBS: usize = 1_000;
+
+/// A table asks about the retries of at most so many rows, which is the limit of one request.
+const MAX_ROWS_WITH_RETRIES: usize = 200;
 
 const DEFAULT_LIMIT: usize = 50;
 
@@ -286,11 +290,14 @@ async fn read_entries(
             list.page(limit, cursor).only_printed().bytes().await
         }
     };
-    let layout = RowLayout { printer, shows_users: args.shows_users(form) };
+    let layout = RowLayout { printer, shows_users: args.shows_users(form), state_word: None };
     let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
     // The jobs of a Python `map` share a row, unless the user has asked for them by name.
     let joins_maps = printer.is_for_people() && args.name.is_none();
     let mut maps: BTreeMap<CacheKey, (usize, Box<ShortJobView>)> = BTreeMap::new();
+    // The newest jobs come first, so a whole list shows each retry before the job that it repeats.
+    let mut may_have_retry = args.state.is_some() || array.is_some();
+    let mut retried: Vec<(usize, ShortJobView)> = Vec::new();
     let mut body = read(None, wanted).await?;
     loop {
         // The node writes the next page while this one is read.
@@ -306,6 +313,13 @@ async fn read_entries(
         for item in page.jobs {
             match item {
                 Item::Entry(entry) => entries.push(entry),
+                Item::MaybeRetried(job) => {
+                    may_have_retry |= job.retry_of.is_some();
+                    if may_have_retry && retried.len() < MAX_ROWS_WITH_RETRIES {
+                        retried.push((entries.len(), (*job).clone()));
+                    }
+                    entries.push(entry_of(layout, now(), *job, Value::Null));
+                }
                 Item::OfMap(map, job) => {
                     if let Some((_, row)) = maps.get_mut(&map) {
                         add_to_row(row, &job);
@@ -332,7 +346,24 @@ async fn read_entries(
             *entry = entry_of(layout, now(), *row, Value::Null);
         }
     }
+    add_retries(client, layout, retried, &mut entries).await;
     Ok((entries, missing))
+}
+
+/// Shows these jobs, which have these positions in `entries`, as they are after their retries.
+async fn add_retries(client: &Client, layout: RowLayout, jobs: Vec<(usize, ShortJobView)>, entries: &mut [Entry]) {
+    if jobs.is_empty() {
+        return;
+    }
+    let ids = Vec::from_iter(jobs.iter().map(|(_, job)| job.id));
+    // Without an answer, as from a node of 0.8.0, each row shows its own run.
+    let Ok(views) = client.retries(&ids).await else { return };
+    for (position, job) in jobs {
+        if let (Some(view), Some(entry)) = (views.get(&job.id.to_string()), entries.get_mut(position)) {
+            let layout = RowLayout { state_word: word_after_retry(job.state, view.state), ..layout };
+            *entry = entry_of(layout, now(), ShortJobView { tasks: view.tasks.or(job.tasks), ..job }, Value::Null);
+        }
+    }
 }
 
 /// Adds an older job to the row of its `map`. The row has the id and the state of the job that matters most.
@@ -359,7 +390,8 @@ fn add_to_row(row: &mut ShortJobView, older: &ShortJobView) {
 
 /// Prints a row for each array of a group.
 pub(super) async fn show_arrays(session: &Session, client: &Client, arrays: &[String]) -> Outcome {
-    let layout = RowLayout { printer: session.printer, shows_users: session.printer.form == OutputForm::Wide };
+    let layout =
+        RowLayout { printer: session.printer, shows_users: session.printer.form == OutputForm::Wide, state_word: None };
     let mut entries = Vec::new();
     for id in arrays {
         entries.push(entry_of(layout, now(), client.job(id).await?.into(), Value::Null));
@@ -379,12 +411,16 @@ fn leading_cursor(body: &[u8]) -> Option<String> {
 struct RowLayout {
     printer: Printer,
     shows_users: bool,
+    /// Replaces the state of a job that has a retry.
+    state_word: Option<&'static str>,
 }
 
 /// A job of a page.
 enum Item {
     Entry(Entry),
     OfMap(CacheKey, Box<ShortJobView>),
+    /// A retry, or a job that has ended without success.
+    MaybeRetried(Box<ShortJobView>),
 }
 
 /// Reads a page, and converts its jobs to entries of the list.
@@ -393,6 +429,9 @@ fn items_of(layout: RowLayout, body: &[u8], is_short: bool, has_rows: bool) -> R
     if is_short && has_rows {
         return read_page(body, |job: ShortJobView| match job.map {
             Some(map) => Ok(Item::OfMap(map, Box::new(job))),
+            None if job.retry_of.is_some() || matches!(job.state, JobState::Failed | JobState::Cancelled) => {
+                Ok(Item::MaybeRetried(Box::new(job)))
+            }
             None => Ok(Item::Entry(entry_of(layout, now, job, Value::Null))),
         });
     }
@@ -416,7 +455,8 @@ fn read_page<T: DeserializeOwned>(
 }
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.
-fn entry_of(RowLayout { printer, shows_users }: RowLayout, now: Timestamp, job: ShortJobView, raw: Value) -> Entry {
+fn entry_of(layout: RowLayout, now: Timestamp, job: ShortJobView, raw: Value) -> Entry {
+    let RowLayout { printer, shows_users, state_word } = layout;
     let what = if job.tasks_per_job > Some(1) || job.map.is_some() { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
         (Some(tasks), _, _) if job.paused && job.started_at.is_some() => {
@@ -447,7 +487,7 @@ fn entry_of(RowLayout { printer, shows_users }: RowLayout, now: Timestamp, job: 
     let shown = |text: &str| if is_whole { printable(text).into_owned() } else { shortened(text, 48) };
     let mut row = vec![
         short_id_of(job.id, job.array, job.number),
-        printer.paint(job.state.as_str(), Tone::of_job(job.state)),
+        state_word.map_or_else(|| printer.paint(job.state.as_str(), Tone::of_job(job.state)), str::to_owned),
         place,
         job.attempt.map(|number| number.to_string()).unwrap_or_default(),
         span(now.since(job.submitted_at)),

@@ -1,5 +1,6 @@
 //! The endpoints for stored bytes: input files, what jobs have written, and backups.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use flockwork_model::stored::{DirectoryBody, PACKS_HEADER};
 use flockwork_model::wire::Stream;
 use flockwork_views::{
     BulkView, CHECK_CWD_HEADER, FileListsView, FilesView, LEASE_HEADER, LogsView, MissingView, RemovalView,
-    ResultsView, RowsView, SpaceView, WITH_JOB_HEADER, Word,
+    ResultsView, RetriedView, RowsView, SpaceView, WITH_JOB_HEADER, Word,
 };
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -148,6 +149,11 @@ impl Client {
     /// For messages to users, because no command prints a large result.
     pub(crate) fn result_path(job: impl Display) -> String {
         format!("/v1/jobs/{job}/result")
+    }
+
+    /// The keys are the ids of those jobs that have or are retries.
+    pub(crate) fn retries(&self, jobs: &[ObjectId]) -> Call<'_, BTreeMap<String, RetriedView>> {
+        self.call(request_for_many("/v1/retries", jobs))
     }
 
     pub(crate) fn rows(&self, array: ObjectId) -> Call<'_, RowsView> {
