@@ -193,7 +193,7 @@ impl Session {
             Ok(_) => return Ok(Named::Job(id)),
             Err(_) if is_group_id(whole) => Failure::new(Kind::NotFound, format!("there is no group {whole}")),
             Err(error) if whole.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-                Failure::usage(format!("{error}, and no job has this name"))
+                Failure::usage(format!("{error}, and no job has this name. {}", expiry_text(client).await))
             }
             Err(_) => Failure::new(kind, format!("no job has the name `{text}`. {}", expiry_text(client).await)),
         };

@@ -106,7 +106,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     note_gaps(&tasks, &found);
     if let Some(version) = versions.first().map(short_id) {
         note(&format!(
-            "the rows have run different code. The column `code` names a job for each version: `flockwork job {version}` \
+            "the rows were not all sent the same code or data. The column `code` names a job for each version: `flockwork job {version}` \
              shows its commit, and `flockwork fetch {version} --inputs --to DIR` gives its submitter the files"
         ));
     }

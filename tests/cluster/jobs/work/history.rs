@@ -68,7 +68,7 @@ async fn results_tell_versions_apart_and_lead_to_the_first_script() {
         flockwork retry --wait $retry.2 >&2; table sweep 7
         flockwork retry --wait $first.1 --sync >&2; table sweep 7"
     );
-    let files = "../old/.python-version\n../old/rows.csv\n../old/train.sh\n../new/train.sh\n";
+    let files = "../old/.python-version\n../old/train.sh\n../new/train.sh\n";
     let expected = format!("task,code,result\n1,FIRST,5\n2,RETRY,5\n{files}2\ncode\nFIRST\nRETRY\nresult\n5\n5\n");
     assert_eq!(output_of(&script).await, expected);
 }
