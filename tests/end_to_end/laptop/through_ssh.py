@@ -14,7 +14,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from lab import CLIENT_PORT, USER_ID, Machine, lab, obstacle
+from lab import USER_ID, Machine, lab, obstacle
 from long_work import job, live_nodes, wait_until
 
 SKIPPED = 77
@@ -106,7 +106,8 @@ def commands(laptop: Machine, a: Machine, b: Machine, c: Machine) -> None:
     laptop.run("printf 'Host gate\\nIdentityFile ~/keys/key\\n' >>.ssh/config")
     laptop.run("cd keys; flockwork add --new-cluster --ssh-option IdentityFile=key ana@a ana@b")
     end_ssh(laptop)
-    laptop.run("flockwork add --ssh-option IdentityFile=keys/key ana@c; flockwork upgrade; flockwork restart --all")
+    laptop.run("flockwork add --ssh-option IdentityFile=keys/key ana@c; { cat $(which flockwork); echo; } >newer")
+    assert laptop.run("chmod +x newer; flockwork upgrade --binary newer").stdout.count("\n") == 3
     assert live_nodes(laptop) == ["a", "b", "c"]
     laptop.run("cd work; head -c 60000000 /dev/urandom >large; flockwork run --sync -- cp large copy; cmp large copy")
     assert laptop.run("seq 3 | flockwork parallel -k --wd ... echo").stdout == "1\n2\n3\n"
@@ -120,7 +121,7 @@ def commands(laptop: Machine, a: Machine, b: Machine, c: Machine) -> None:
 
     token = laptop.run("flockwork token create eve --role read -o id").stdout.strip()
     assert "role" in laptop.run(f"FLOCKWORK_TOKEN={token} flockwork token ls", expect=4).stderr
-    laptop.run("flockwork cancel web; cp keys/key .ssh/id_ed25519; flockwork logout; flockwork login --ssh ana@b")
+    laptop.run("flockwork cancel web; flockwork logout; cd keys; flockwork login --ssh ana@b")
     assert [host["name"] for _, host in stored(laptop)["hosts"]] == ["ana@b"]
 
     # The only host of the login now has to connect to another node.
@@ -156,10 +157,7 @@ def losses(laptop: Machine, a: Machine, b: Machine, c: Machine) -> None:
 
 def office(laptop: Machine, *hosts: Machine) -> None:
     laptop.run(FOUND)
-    # A direct call that a command awaits would take seconds, and send its first packet again.
-    retries = "nstat -asz TcpExtTCPSynRetrans"
-    assert len(set(laptop.run(f"{retries}; flockwork nodes >&2; {retries}").stdout.splitlines())) == 2
-
+    assert stored(laptop)["way"] == "ssh"
     for host in hosts:
         host.drop()
     wait_until("the direct way is found", lambda: live_nodes(laptop) and stored(laptop)["way"] == "direct")
@@ -168,15 +166,14 @@ def office(laptop: Machine, *hosts: Machine) -> None:
     follower = start(laptop, f"flockwork run --require node=c -- {WAITER}")
     assert follower.stdout.readline() == "first\n" and logins(laptop) == before
 
-    for host in hosts:
-        host.drop(CLIENT_PORT)
+    laptop.drop("tcp sport 7070")
     hosts[2].run("touch go")
     assert finish(follower) == "second\n" and stored(laptop)["way"] == "ssh"
 
     # A login of 0.8.0 has no hosts.
     laptop.run("rm .local/state/flockwork/ssh-hosts-*")
     assert "login --ssh" in laptop.run("flockwork nodes", expect=5).stderr
-    hosts[0].drop()
+    laptop.drop()
     assert len(live_nodes(laptop)) == 3
 
 
