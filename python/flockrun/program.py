@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from . import system
-from .errors import ClusterUnreachable, FlockworkError
+from .errors import FlockworkError
 
 if TYPE_CHECKING:
     from .client import Client
@@ -39,19 +39,6 @@ def find_program() -> str:
         why = "is not installed: install the wheel of flockrun for Linux" if system.IS_LINUX else "runs only on Linux"
         raise FlockworkError(f"the program flockwork {why}\nhint: {LOGIN_HINT}")
     return path
-
-
-def local_addresses(token: str | None) -> list[str]:
-    """Returns the addresses at which the command line looks for the nodes of this machine."""
-    program = installed_program()
-    if program is None:
-        raise ClusterUnreachable(f'no node is known\nhint: {LOGIN_HINT}, or name a node: Client("HOST:PORT")')
-    environment = os.environ | ({"FLOCKWORK_TOKEN": token} if token else {})
-    answer = subprocess.run([program, "client-config"], env=environment, capture_output=True, text=True)
-    if answer.returncode != 0:
-        kind = ClusterUnreachable if answer.returncode == 5 else FlockworkError
-        raise kind(answer.stderr.strip().removeprefix("error: "))
-    return list(json.loads(answer.stdout)["addresses"])
 
 
 @contextmanager

@@ -383,7 +383,7 @@ impl Client {
                 // The next round begins with the same way as this one.
                 self.take_way(ways[0]);
             }
-            let errors = ssh_routes::join_errors(errors);
+            let errors = ssh_routes::join_errors(errors, ways[0]);
             let had_contact = outage::has_any_answered(&self.bases);
             let is_refused = errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(..)));
             is_broken_upload |= request.is_upload && !is_refused;

@@ -37,8 +37,10 @@ const OPTIONS: [&str; 8] = [
 ];
 
 /// The `ssh` for a jump host stays in the process group of the command that has logged in. This script lets it ignore
-/// Ctrl-C (through `&`) and Ctrl-Z, which would otherwise break the connection of all commands.
-const LOGIN_SCRIPT: &str = r#"trap '' TSTP; ssh "$@" & trap 'kill $!' INT TERM; wait $!"#;
+/// Ctrl-C (through `&`) and Ctrl-Z, which would otherwise break the connection of all commands. During the login, Ctrl-C
+/// still ends both.
+const LOGIN_SCRIPT: &str =
+    r#"trap '' TSTP; ssh "$@" & trap 'read -r jump </proc/$!/task/$!/children; kill $jump $!' INT TERM; wait $!"#;
 
 /// `BatchMode` does not reach the `ssh` for a jump host. This `SSH_ASKPASS` ends it before it tries empty passwords.
 const REFUSAL_SCRIPT: &str = "#!/bin/sh
@@ -52,8 +54,18 @@ const LOGIN_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long an open connection may take to carry out an order, which it does without the network.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How the lines begin that `ssh -v` adds to the usual ones.
-const VERBOSE_LINES: [&str; 6] = ["debug", "OpenSSH_", "Authenticated ", "Transferred:", "Bytes per", "Killed by"];
+/// How the lines begin that `ssh -v` adds to the usual ones, and those that only follow the error of a jump host.
+const NOISE: [&str; 9] = [
+    "debug",
+    "OpenSSH_",
+    "Authenticated ",
+    "Transferred:",
+    "Bytes per",
+    "Killed by",
+    "kex_exchange_identification",
+    "Connection closed by UNKNOWN",
+    "Connection to UNKNOWN",
+];
 
 /// Whether this command is in the foreground of a terminal.
 pub(crate) fn has_terminal() -> bool {
@@ -241,7 +253,7 @@ impl SharedSsh {
     /// Returns what `ssh` has written since the beginning of the last login.
     fn messages(&self) -> Vec<String> {
         let log = fs::read(self.control.with_extension("log")).unwrap_or_default();
-        let is_for_user = |line: &&str| !line.is_empty() && !VERBOSE_LINES.iter().any(|start| line.starts_with(start));
+        let is_for_user = |line: &&str| !line.is_empty() && !NOISE.iter().any(|start| line.starts_with(start));
         String::from_utf8_lossy(&log).lines().map(str::trim).filter(is_for_user).map(str::to_owned).collect()
     }
 }

@@ -237,8 +237,8 @@ impl Client {
     }
 }
 
-/// Joins the errors that both ways have given for the same node.
-pub(super) fn join_errors(errors: Vec<(&str, AddressError)>) -> Vec<(&str, AddressError)> {
+/// Joins the errors that both ways have given for the same node. The direct one comes first.
+pub(super) fn join_errors(errors: Vec<(&str, AddressError)>, first_way: Way) -> Vec<(&str, AddressError)> {
     let mut joined: Vec<(&str, AddressError)> = Vec::new();
     for (base, error) in errors {
         match (joined.iter().position(|(known, _)| *known == base), error) {
@@ -247,7 +247,10 @@ pub(super) fn join_errors(errors: Vec<(&str, AddressError)>) -> Vec<(&str, Addre
                 if let AddressError::Unsent(first) = &mut joined[at].1
                     && *first != second
                 {
-                    *first = Breakdown::Other(format!("{first}; {second}"));
+                    *first = Breakdown::Other(match first_way {
+                        Way::Direct => format!("{first}; {second}"),
+                        Way::Ssh => format!("{second}; {first}"),
+                    });
                 }
             }
             (Some(at), error) => joined[at].1 = error,

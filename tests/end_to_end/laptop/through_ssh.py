@@ -189,6 +189,10 @@ def password(laptop: Machine, *_: Machine) -> None:
     assert "in a terminal" in laptop.run("flockwork nodes", expect=5).stderr
     assert "Failed password" not in (gate / "etc/logins").read_text()
 
+    terminal.type("flockwork nodes\n", "password:")
+    terminal.type("\x03", "ready> ")
+    wait_until("no question stays", lambda: "(ssh) S" not in laptop.run("cat /proc/[0-9]*/stat", None).stdout, 20)
+
     terminal.type(f"flockwork run -- {WAITER.replace('first', 'fir$1st')}\n", "password:")
     terminal.type("wrong\n", "password:")
     terminal.type("sesame\n", "first")
