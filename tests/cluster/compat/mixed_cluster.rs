@@ -201,3 +201,15 @@ async fn old_clone_is_refused_beside_the_previous_release_and_a_shared_directory
     let said = shell(&cluster, NEW, script).await;
     assert!(said.contains("another directory than yours") && said.contains("--sync"), "{said}");
 }
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn no_environment_travels_beside_the_previous_release() {
+    let cluster = mixed_cluster(program_of(PREVIOUS), "").await;
+    let script = "mkdir -p env/bin; touch env/pyvenv.cfg; cp /bin/echo env/bin/echo; PATH=$PWD/env/bin:$PATH
+        flockwork run --sync -- echo ran 2>&1";
+    for via in [NEW, OLD] {
+        let said = shell(&cluster, via, script).await;
+        assert!(said.contains("the job uses the software of the nodes") && said.ends_with("ran"), "{said}");
+    }
+}

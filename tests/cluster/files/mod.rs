@@ -21,6 +21,7 @@ mod projects;
 mod proxies;
 mod retried_state;
 mod returning;
+mod sent_software;
 pub mod space;
 mod steps;
 mod sync;

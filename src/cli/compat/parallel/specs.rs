@@ -26,7 +26,7 @@ use crate::session::Session;
 use crate::submit::context::SubmitContext;
 use crate::submit::current_dir;
 use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
-use crate::submit::software::{SoftwareSender, environments_among};
+use crate::submit::software::{SoftwareSender, environments_among, is_index_variable};
 use crate::submit::warnings::warn;
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
@@ -175,10 +175,14 @@ impl Specs {
             let mut sender = SoftwareSender::new(session, false, args.node_software, environments)?;
             // Without a command, the inputs are commands.
             let line = if command.is_empty() { "{}".to_owned() } else { command.join(" ") };
-            let job = Spec { command: vec!["sh".to_owned(), "-c".to_owned(), line], ..self.template.clone() };
+            let mut job = Spec { command: vec!["sh".to_owned(), "-c".to_owned(), line], ..self.template.clone() };
+            // The software brings these settings without their passwords.
+            let is_named = |name: &str| args.env.iter().any(|text| text.split([',', '=']).any(|word| word == name));
+            job.env.retain(|name, _| !is_index_variable(name) || is_named(name));
             software = Box::pin(sender.send_for(&job)).await?;
             if let Some(software) = &software {
                 project.note_sent_environment(software.origin());
+                self.template.env = job.env;
                 software.add_to(&mut self.template);
             }
         }

@@ -179,6 +179,13 @@ impl Settings {
     }
 }
 
+/// Whether a variable names an index, or holds its login.
+pub(crate) fn is_index_variable(name: &str) -> bool {
+    let is_login = name.starts_with("UV_INDEX_") && (name.ends_with("_USERNAME") || name.ends_with("_PASSWORD"));
+    let names_index = name.ends_with("_INDEX") || name.ends_with("_INDEX_URL");
+    is_login || (name.starts_with("UV_") || name.starts_with("PIP_")) && names_index && !name.contains("_NO_")
+}
+
 fn config_dirs(shell: &Shell) -> impl Iterator<Item = PathBuf> {
     let own = shell.path_in("XDG_CONFIG_HOME").or_else(|| shell.at_home(".config"));
     own.into_iter().chain(["/etc/xdg", "/etc"].map(PathBuf::from))

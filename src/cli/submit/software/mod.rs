@@ -29,6 +29,7 @@ use flockwork_model::spec::{Driver, Software, Spec};
 use flockwork_views::NodeView;
 use serde_json::{Value, json};
 
+pub(crate) use self::indexes::is_index_variable;
 use self::needs::Needs;
 use self::plan::{JobTraits, Plan};
 use self::shell::Shell;

@@ -16,8 +16,8 @@ use super::shell::{Shell, field_of, name_of, text_of};
 use crate::output::error::Failure;
 use crate::submit::input_files::cache_dir_for;
 
-/// The node brings these itself.
-const OWN_PACKAGES: [&str; 2] = ["flockrun", "flockwork"];
+/// These come with the node or with the job.
+const OWN_PACKAGES: [&str; 3] = ["flockrun", "flockwork", "snakemake-executor-plugin-flockwork"];
 
 /// A venv with only these and [`OWN_PACKAGES`] exists to install flockwork.
 const INSTALLERS: [&str; 4] = ["pip", "setuptools", "uv", "wheel"];
@@ -61,6 +61,8 @@ impl Plan {
         }
         if needs.runs_uv_project {
             refuse_outer_sources(&shell.dir)?;
+        }
+        if needs.runs_uv_project || needs.tools.contains("uv") && needs.prefix.is_none() {
             plan.host_with_login = indexes.of_uv().find_map(|url| indexes.host_with_login(url));
         }
         if let Some(prefix) = &needs.prefix {
