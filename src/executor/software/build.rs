@@ -1,6 +1,7 @@
 //! `Installer` installs the packages of an environment with uv and micromamba: the same versions from the same source, or none.
 //!
-//! No settings file of the node or of the project is read, because it could name another index.
+//! The node's settings for uv count only for packages that name no index, because they could add another one. Those of the
+//! project never count.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -120,7 +121,7 @@ impl<'a> Installer<'a> {
 
     fn uv(&self) -> Command {
         let mut uv = self.runs.command("uv");
-        uv.arg("--no-config").current_dir("/");
+        uv.current_dir("/");
         uv
     }
 
@@ -130,6 +131,7 @@ impl<'a> Installer<'a> {
         match indexes.split_last() {
             // The last index takes the place of PyPI.
             Some((last, others)) => {
+                install.arg("--no-config");
                 install.args(others.iter().map(|url| format!("--index={url}"))).arg(format!("--default-index={last}"))
             }
             None => install.envs(self.mirror.iter().map(|url| ("UV_DEFAULT_INDEX", url))),

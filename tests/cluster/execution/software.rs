@@ -15,7 +15,7 @@ use crate::skip::skip;
 const UV: &str = r#"#!/bin/sh
 echo "$FLOCKWORK_NODE $* ${UV_INDEX:-}" >>"${CALLS:-/dev/null}"
 for last do case $previous in --python) python=$last;; --target) target=$last;; esac; previous=$last; done
-if [ "$2" = venv ]; then
+if [ "$1" = venv ]; then
     mkdir -p "$last/bin" "$last/lib/python3.11/site-packages"
     printf '#!/bin/sh\necho "python $*"\n' >"$last/bin/python"
     exec chmod +x "$last/bin/python"
