@@ -172,10 +172,13 @@ impl Project {
         self.listing.has(path)
     }
 
-    /// Keeps the messages from saying that the job lacks this environment, of which it gets a copy in another way.
+    /// Keeps the messages from advising to send an environment of which the job gets a copy in another way. For the
+    /// environments that uv and pixi build in the job, `prefix` is the project.
     pub(crate) fn note_sent_environment(&mut self, prefix: &Path) {
         let Some(prefix) = real_path(prefix) else { return };
-        self.listing.ignored.retain(|dir| !real_path(Path::new(dir)).is_some_and(|dir| prefix.starts_with(dir)));
+        let prefixes = [prefix.join(".venv"), prefix.join(".pixi")];
+        let is_sent = |dir: PathBuf| prefixes.iter().any(|prefix| prefix.starts_with(&dir));
+        self.listing.ignored.retain(|dir| !real_path(Path::new(dir)).is_some_and(is_sent));
     }
 
     pub(super) fn file_count(&self) -> usize {
