@@ -42,7 +42,7 @@ from .seen import Seen
 from .settings import has_own_token, named_addresses, read_settings, store_token, stored_token
 from .tokens import Token
 from .transport import Content, NoAnswer, Request, Response
-from .types import Attempt, Node, RetryArgs, SpecArgs, State, StoredFile, Stream
+from .types import Attempt, Node, RetryArgs, SpecArgs, State, StoredFile, Stream, check_keywords
 from .uploads import Source, Uploader
 
 if TYPE_CHECKING:
@@ -55,6 +55,7 @@ Period = str | float | timedelta
 STORING_TIMEOUT = 3600
 
 CHECK_CWD_HEADER = "Flockwork-Check-Cwd"
+SPEC_KEYWORDS = {*SpecArgs.__annotations__, "project", "steps", "cwd_origin", "avoided_nodes"}
 
 # How long one request waits for the end of a job, in seconds. A node that no longer answers is noticed after this time.
 LONG_POLL = 10
@@ -226,6 +227,7 @@ class AsyncJob(JobInfo):
 
     async def retry(self, **changes: Unpack[RetryArgs]) -> AsyncJob:
         """Submits the ended job again, as a new one. With `resume=True`, it continues from the old checkpoint."""
+        check_keywords("retry", changes, RetryArgs.__annotations__)
         if changes:
             options = {"json": {"jobs": [self.id], **changes}, "headers": _random_key(), "timeout": STORING_TIMEOUT}
             return AsyncJob(self._client, (await self._client._read("POST", "/v1/jobs/retry", **options))["jobs"][0])
@@ -350,9 +352,10 @@ class AsyncClient:
     async def submit(
         self, command: Sequence[str], *, project: Directory | None = None, **spec: Unpack[SpecArgs]
     ) -> AsyncJob:
-        """Submits a job. It starts in a copy of `project`, or else in the current directory, if its node shares that."""
+        """Submits a job. It starts in a copy of `project`, or else in the current directory, if its node has that."""
         if isinstance(command, str):
             raise TypeError(f"command must be a list, for example {command.split()}")
+        check_keywords("submit", spec, SPEC_KEYWORDS)
         await self._store_data(spec, project)
         if project is not None:
             spec["files_in"] = await self._inputs_with(project, command, spec)
@@ -372,12 +375,12 @@ class AsyncClient:
         try:
             answer = await leases.submit_with(self, spec.get("files_in", {}).values(), send)
         except FlockworkError as error:
-            if origin is None or error._field != CHECK_CWD_HEADER:
-                raise
-            raise FlockworkError(
-                f"the job needs `{origin['needed_for']}`, but no node shares the current directory: send it with "
-                'project=".", or pass cwd="." to use a node\'s own copy at this path'
-            ) from None
+            if origin is not None and error._field == CHECK_CWD_HEADER:
+                error.args = (
+                    f"the job needs `{origin['needed_for']}`, but no node shares the current directory: send it with "
+                    'project=".", or pass cwd="." to use a node\'s own copy at this path',
+                )
+            raise
         self._notices.handle_job(answer)
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 
@@ -385,6 +388,7 @@ class AsyncClient:
         self, command: Sequence[str], *, check: bool = True, project: Directory | None = None, **spec: Unpack[SpecArgs]
     ) -> CompletedJob:
         """Submits a job, and waits. Raises `JobFailed` if it fails or is incomplete, unless `check` is false."""
+        check_keywords("run", spec, SPEC_KEYWORDS)
         job = await (await self.submit(command, project=project, **spec)).wait()
         output = {"stdout": "", "stderr": ""}
         if job.attempts:

@@ -1,7 +1,7 @@
 """`EarlierJobs` lets `cache` and `key` find the jobs that another version of this package has submitted.
 
-A spec has parts that the user did not choose: the zip file of the worker, and default variables. If an earlier job has
-the same calls and inputs, the new spec takes these parts from it. The node still decides whether the two are equal.
+A spec has parts that the user did not choose: the worker, its start script, and default variables. If an earlier job
+has the same calls and inputs, the new spec takes these parts from it. The node still decides whether the two are equal.
 """
 
 from __future__ import annotations
@@ -114,7 +114,13 @@ class EarlierJobs:
         spec["env"] = earlier.get("env", {})
         if RUNTIME_FILE in spec.get("files_in", {}):
             spec["files_in"] = {**spec["files_in"], RUNTIME_FILE: earlier["files_in"][RUNTIME_FILE]}
+        if _has_default_python({"command": command, **spec}) and _has_default_python(earlier):
+            command = earlier["command"][:-2] + command[-2:]  # the version of Python still counts
         return await self._client.submit(command, **spec)
+
+
+def _has_default_python(spec: Spec) -> bool:
+    return "software" in spec or spec.get("command", [])[:2] == ["sh", "-c"]
 
 
 def _id_prefix_of_key(spec: Spec) -> str:

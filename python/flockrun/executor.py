@@ -18,7 +18,9 @@ import atexit
 import base64
 import concurrent.futures
 import contextlib
+import contextvars
 import functools
+import inspect
 import io
 import itertools
 import math
@@ -29,7 +31,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
 from concurrent.futures import Executor as StandardExecutor
 from dataclasses import dataclass, field
@@ -38,13 +40,16 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from . import local_modules, pickles
 from .background import event_loop, in_thread, run
+from .call_output import CallOutput
+from .call_text import call_text
 from .earlier_jobs import EarlierJobs
 from .errors import ClusterUnreachable, FlockworkError, JobFailed, VersionMismatch
 from .journal import MAGIC, Journal
-from .launch import UV_FAILED, Launcher, Reuse, Setup, other_inputs
-from .notebook import ProgressBar, in_notebook
+from .launch import Launcher, Reuse, Setup
+from .progress_bar import ProgressBar, in_notebook
 from .script import CallPickler, sent_classes
-from .types import SpecArgs
+from .shipment import other_inputs
+from .types import SpecArgs, check_keywords
 from .worker import PYTHON_VERSION
 from .written_files import SIDE_FILE
 
@@ -73,6 +78,10 @@ TTL_WITH_FILES = "7days"
 CANCEL_TIMEOUT = 5
 # How often a program that wants to end looks for an outage, in seconds.
 OUTAGE_CHECK_INTERVAL = 0.2
+# The output of a longer job appears while it runs, in seconds.
+FOLLOW_AFTER = 1
+# The exit codes of a shell for a program that cannot be executed or found.
+CANNOT_START = 126, 127
 
 
 @dataclass
@@ -82,6 +91,9 @@ class Call:
     name: str
     pickled: pickles.Pickled
     setup: Setup
+    text: str
+    submitted_at: float = field(default_factory=time.monotonic)
+    context: contextvars.Context = field(default_factory=contextvars.copy_context)
     future: Future[Any] = field(default_factory=Future)
     needs_own_job: bool = False
 
@@ -108,16 +120,16 @@ class Executor(StandardExecutor):
     - `max_workers` is the highest number of jobs at a time. By default, it depends on the size of the cluster. It can
       also be the first argument, in place of the client.
     - `initializer`, `initargs` and `max_tasks_per_child` work as in `ProcessPoolExecutor`. `mp_context` has no effect.
-    - `project` is a directory that is sent to the nodes. The calls run in a copy of it, in an environment that uv
-      builds.
-    - `python` is the interpreter on the nodes. It needs the same version as the one here, and this package unless there
-      is a project.
+    - `project` is a directory that is sent to the nodes, and the calls run in a copy of it. With `sync`, it is the
+      current directory by default, and the files that a call writes there have returned when its future is done.
+    - `python` is the interpreter on the nodes, in place of this program's environment. It needs the same version as the
+      one here, and this package unless there is a project.
     - `keep_warm` is for how many seconds a worker waits for further calls of this executor. With 0 or `key`,
       each job starts a new process.
     - `bundle_seconds` is how much work a job gets if calls are shorter than that. With 0, each call has a job of its
       own.
     - `progress` says whether `map` shows a progress bar. By default, it does in notebooks.
-    - `spec` is for each job. With `retries`, each call gets a job of its own, so that no other call runs again.
+    - `spec` is for each job. With `retries` or `sync`, each call gets a job of its own, and so fails alone.
     """
 
     _pickler_type: Any = CallPickler
@@ -142,6 +154,7 @@ class Executor(StandardExecutor):
         # A node imports this module for `@job`, and may lack the libraries of the client.
         from .client import Client
 
+        check_keywords("Executor", spec, EXECUTOR_KEYWORDS)
         if isinstance(client, int):
             if max_workers is not None:
                 raise TypeError("max_workers was given twice")
@@ -167,9 +180,10 @@ class Executor(StandardExecutor):
             reuse=self._reuse,
         )
         run(self._client._connect(None))  # at the exit of Python it would be too late
-        run(self._launcher.store_project())
+        run(self._launcher.store_inputs())
         self._bundle_seconds = bundle_seconds
-        self._max_calls_of_job = 1 if spec.get("retries") or not bundle_seconds else max_tasks_per_child or sys.maxsize
+        shares_jobs = bundle_seconds and not spec.get("retries") and not spec.get("sync")
+        self._max_calls_of_job = (max_tasks_per_child or sys.maxsize) if shares_jobs else 1
         self._max_workers = max_workers
         self._progress = in_notebook() if progress is None else progress
         self._waiting: deque[Call] = deque()
@@ -191,12 +205,14 @@ class Executor(StandardExecutor):
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         pickled = pickles.dump((fn, args, kwargs), self._pickler_type)
+        name = getattr(fn, "__name__", type(fn).__name__)
+        text = call_text(name, args, kwargs) if args or kwargs else ""
         with self._lock:
             if self._broken is not None:
                 raise self._broken.with_traceback(None)
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            call = Call(getattr(fn, "__name__", type(fn).__name__), pickled, self._launcher.setup_for(fn))
+            call = Call(name, pickled, self._launcher.setup_for(fn), text)
             self._classes.update(sent_classes())
             self._waiting.append(call)
             # If other calls wait, the dispatcher is awake, or the end of a job wakes it.
@@ -420,6 +436,8 @@ class Executor(StandardExecutor):
                     if newer != edits:
                         edits = newer
                         continue
+                if self._launcher.shipment is not None:
+                    await self._launcher.shipment.return_files(job)
                 await self._conclude(bundle, job, journal)
                 return
         except Exception as error:
@@ -427,20 +445,59 @@ class Executor(StandardExecutor):
                 _fail(call.future, error)
 
     async def _run_job(self, bundle: Bundle, edits: local_modules.Hashes) -> tuple[AsyncJob, Journal] | None:
-        """Returns the ended job, or `None` after an interrupt."""
+        """Returns the ended job, or `None` if the calls are interrupted or need another job."""
         launcher, first = self._launcher, bundle.calls[0]
         calls = [call.pickled for call in bundle.calls]
+        await launcher.store_inputs(first.setup.reloads, bundle.calls[-1].submitted_at)
         command, spec = await launcher.prepare(first.name, calls, 2 * self._job_seconds, first.setup, edits)
         cached = await self._earlier_jobs.cached(spec)
         if bundle.is_interrupted:
             return None
         bundle.submit = asyncio.create_task(self._earlier_jobs.submit(command, spec, cached))
-        job = await (await bundle.submit).wait()
-        launcher.note_ended(job, spec)
-        content = await _result_of(job)
+        may_ship = launcher.may_ship_instead(spec)
+        try:
+            job = await bundle.submit
+        except FlockworkError as error:
+            # The nodes lack the directory. The other conflict is a key that another job has.
+            if not (may_ship and error.status == 409 and (error._field or not spec.get("key"))):
+                raise
+            await launcher.ship()
+            return None
+        with contextlib.closing(CallOutput(job, first.context)) as output:
+            if not await self._wait_for(job, output, may_ship):
+                return None
+            launcher.note_ended(job, spec)
+            content = await _result_of(job)
+            has_no_worker = not content.startswith(MAGIC) and job.state != "cancelled"
+            lacks_python = has_no_worker and bool(content or job.exit_code in CANNOT_START)
+            # Python exits with 1 if it lacks this package.
+            if may_ship and (lacks_python or has_no_worker and job.exit_code == 1):
+                await launcher.ship(after_failure=True)
+                return None
+            if lacks_python and launcher.avoid_node_of(job):
+                return None
+            await output.finish()
         if content and not content.startswith(MAGIC):
             raise self._version_mismatch(job, content)
         return job, Journal(content)
+
+    async def _wait_for(self, job: AsyncJob, output: CallOutput, may_ship: bool) -> bool:
+        """Returns false if the job was withdrawn, because it waited for the few nodes that need no shipment."""
+        from .client import LONG_POLL
+
+        timeout = FOLLOW_AFTER
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await job.wait(timeout)
+            timeout = min(2 * timeout, LONG_POLL)
+            has_moved = may_ship and any(attempt.get("cause") == "not_started" for attempt in job.attempts)
+            if has_moved and job.state != "failed" and await self._launcher.try_to_ship() and job.state == "pending":
+                if (await self._client.job(job.id)).state == "pending":  # the upload may have taken long
+                    await job.cancel("its calls get another job, which brings their environment")
+                    return False
+            if job.state not in ("pending", "running"):
+                return True
+            output.follow()
 
     def _version_mismatch(self, job: AsyncJob, content: bytes) -> VersionMismatch:
         """Explains the result of a worker that has written its version of Python instead of a journal."""
@@ -478,7 +535,7 @@ class Executor(StandardExecutor):
             elif succeeded and journal.stranded_files:
                 _fail(call.future, _failure_for_files(job, journal.stranded_files))
             else:
-                self._settle(call.future, succeeded, pickled)
+                self._settle(call, succeeded, pickled)
         rest = bundle.calls[len(journal.outcomes) :]
         if journal.summary is not None or bundle.is_interrupted or not rest:
             return
@@ -486,6 +543,8 @@ class Executor(StandardExecutor):
             rest[0].needs_own_job = True
             return
         error = await _failure_of(job)
+        if journal.has_begun:
+            _name_call(error, rest[0])
         for call in rest[:1] if journal.has_begun else rest:
             _fail(call.future, error)
 
@@ -513,32 +572,46 @@ class Executor(StandardExecutor):
                 stacklevel=1,
             )
 
-    def _settle(self, future: Future[Any], succeeded: bool, pickled: bytes | memoryview) -> None:
-        if future.done():
+    def _settle(self, call: Call, succeeded: bool, pickled: bytes | memoryview) -> None:
+        if call.future.done():
             return
         try:
             value = pickles.Unpickler(io.BytesIO(pickled)).load() if succeeded else self._exception_in(pickled)
         except BaseException as error:
             value, succeeded = error, False
         if succeeded:
-            future.set_result(value)
+            call.future.set_result(value)
         else:
-            future.set_exception(value)
+            _name_call(value, call)
+            call.future.set_exception(value)
 
     def _exception_in(self, pickled: bytes | memoryview) -> BaseException:
         outcome: tuple[BaseException, str] = pickle.loads(pickled)
         exception, text = outcome
         exception.__cause__ = RemoteTraceback(text)
         if isinstance(exception, ModuleNotFoundError):
-            hint = 'Executor(project=".") sends the modules of your project to the nodes, and installs its dependencies'
+            hint = 'Executor(project=".") sends all files of your project; packages travel from a virtual environment'
             if self._launcher.project is not None:
                 hint = (
-                    "add the module to the project, or to the dependencies in its pyproject.toml or requirements.txt; "
+                    "install the package in your environment, and name it in pyproject.toml or requirements.txt; "
                     "if it is in the project, see whether .gitignore or .flockworkignore leaves it out"
                 )
             exception.msg = f"{exception}\nhint: {hint}"
             exception.args = (exception.msg,)
         return exception
+
+
+EXECUTOR_KEYWORDS = {*inspect.signature(Executor).parameters, *SpecArgs.__annotations__} - {"spec"}
+
+
+def _name_call(error: BaseException, call: Call) -> None:
+    if not call.text:
+        return
+    if sys.version_info >= (3, 11):
+        with contextlib.suppress(AttributeError, TypeError):  # the exception may be frozen
+            error.add_note(f"in the call {call.text}")
+    elif isinstance(error.__cause__, RemoteTraceback):
+        error.__cause__.args = (f"{error.__cause__.args[0]}in the call {call.text}",)
 
 
 def _check_options(
@@ -588,14 +661,7 @@ async def _failure_of(job: AsyncJob) -> JobFailed:
     if "No module named" in stderr and "flockrun" in stderr.strip().rpartition("\n")[2]:
         stderr += '\nhint: run `pip install flockrun` on the node, or use `project="."` or `image`'
     error = JobFailed(job, stderr)
-    if UV_FAILED in stderr:
-        # The reason of the job is about its exit code, and the files that uv has left.
-        heading = f"job {job.id[:12]} {job.state}: {UV_FAILED}:"
-        error.args = ("\n".join([heading, *stderr.strip().split("\n")[-16:-1]]),)
-    elif _could_not_start(job, sys.executable):
-        hint = 'use Executor(project="."), or name an interpreter of the nodes with Executor(python=...)'
-        error.args = (f"{error}\nhint: {hint}",)
-    elif job.state == "succeeded":
+    if job.state == "succeeded":
         error.args = (f"the process of job {job.id[:12]} exited during the call",)
     return error
 
@@ -612,16 +678,9 @@ def _failure_for_files(job: AsyncJob, files: list[str]) -> JobFailed:
     error.args = (
         f"job {job.id[:12]} has an incomplete result: a call has written {', '.join(files)} on node {node}, "
         f"which lacks the directory of this program: {_fate_of_files(job)}\n"
-        'hint: return the content, write to a directory that the nodes share, or pass project="." to leave it on the node',
+        "hint: Executor(sync=True) brings such files back",
     )
     return error
-
-
-def _could_not_start(job: AsyncJob, program: str) -> bool:
-    """Whether the command of a job begins with this program, and its node could not find or execute it."""
-    attempt: Mapping[str, Any] = job.attempts[-1] if job.attempts else {}
-    has_not_started = attempt.get("cause") == "not_started" and attempt["exit_code"] in (126, 127)
-    return has_not_started and job._answer["spec"]["command"][0] == program
 
 
 def _seconds_until_timeout(job: AsyncJob) -> float:
@@ -696,4 +755,5 @@ def job(
     *, project: str | os.PathLike[str] | None = None, **spec: Unpack[SpecArgs]
 ) -> Callable[[Callable[P, R]], RemoteFunction[P, R]]:
     """Lets a function run on the cluster: `@job(retries=3)`."""
+    check_keywords("job", spec, EXECUTOR_KEYWORDS)
     return lambda function: RemoteFunction(function, spec, project)

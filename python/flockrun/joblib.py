@@ -8,7 +8,6 @@ with joblib.parallel_config("flockwork"):
 
 from __future__ import annotations
 
-import inspect
 import mmap
 import os
 import sys
@@ -21,13 +20,12 @@ import cloudpickle
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
 from .client import Client
-from .executor import MAX_KEEP_WARM, Executor
+from .executor import EXECUTOR_KEYWORDS, MAX_KEEP_WARM, Executor
 from .launch import Reuse
-from .types import SpecArgs
 
 # joblib passes these to each backend, whether or not the user has named them.
 _OPTIONS_OF_JOBLIB = {"context", "max_nbytes", "mmap_mode", "prefer", "require", "temp_folder", "verbose"}
-_OPTIONS_OF_EXECUTOR = {*inspect.signature(Executor).parameters, *SpecArgs.__annotations__} - {"client", "spec"}
+_OPTIONS_OF_EXECUTOR = EXECUTOR_KEYWORDS - {"client"}
 
 
 class _MemmapPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types

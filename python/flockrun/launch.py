@@ -6,40 +6,41 @@ can give them to the same worker. The variable FLOCKRUN_EXECUTOR keeps the jobs 
 | the executor has | the node starts |
 |---|---|
 | `python` | that interpreter |
-| a project with `pyproject.toml` or `requirements.txt` | the interpreter of an environment that uv builds |
-| another project, or it does not run on Linux | `python3.X` or `python3` from the `PATH` |
-| none of these | the interpreter with the path of this one |
+| a `Shipment` with an environment | the interpreter with the path of this one, which the node swaps for that of its copy |
+| another one, whose project names its dependencies | the interpreter of an environment that uv builds |
+| any other shipment | `python3.X` or `python3` from the `PATH` |
+| none of these | the interpreter with the path of this one, only in the directory of this program |
 
-A project travels with a zip file of this package and cloudpickle, so it need not depend on them.
+An executor without a project begins in the last row, which costs nothing. It gets a shipment if a node needs one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
+import logging
 import os
 import pickle
+import re
 import sys
 import time
 import uuid
 import weakref
-import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import cloudpickle
-
-from . import current_dir, pickles, python_version, system
+from . import current_dir, pickles, system
 from .earlier_jobs import RUNTIME_FILE
+from .errors import FlockworkError
 from .local_modules import Hashes
 from .pickles import Part, Pickled
+from .program import installed_program
 from .reloads import Reloads
 from .script import CallPickler, with_globals_of
+from .shipment import STORED_FOR, Shipment
 from .types import SpecArgs
-from .uv_commands import build_command
 from .worker import INPUT_DIRECTORY, PYTHON_VERSION
 
 if TYPE_CHECKING:
@@ -47,8 +48,8 @@ if TYPE_CHECKING:
 
 # The calls of a job are its standard input, or else a stored file, because a spec may have at most 1 MiB.
 MAX_STDIN_BYTES = 256 << 10
-# Nodes keep an unused file for at least 12 hours. After this many seconds without a use, it is stored again.
-STORED_FOR = 11 * 3600
+# A job waits for other nodes if it names a node so often in `avoided_nodes`.
+FAILURES_AS_PROOF = 3
 # A node kills a worker that has not ended after 5 seconds.
 END_TIMEOUT = 6
 
@@ -56,14 +57,18 @@ END_TIMEOUT = 6
 FIND_PYTHON = """\
 for python in "python$0" python3; do command -v "$python" >/dev/null && exec "$python" "$@"; done
 echo "node $FLOCKWORK_NODE has no python$0 in its PATH: install it, or use Executor(python=...)" >&2; exit 127"""
-UV_FAILED = "uv cannot build the environment of the project"
-WITH_UV = """\
-command -v uv >/dev/null ||
-    {{ echo "node $FLOCKWORK_NODE has no uv in its PATH: install it, or use Executor(python=...)" >&2; exit 127; }}
-export VIRTUAL_ENV="$PWD/.venv" UV_PROJECT_ENVIRONMENT="$PWD/.venv"
-{{ {build}; }} </dev/null >&2 || {{ echo "{failed}" >&2; exit 1; }}
-PATH="$VIRTUAL_ENV/bin:$PATH" exec "$VIRTUAL_ENV/bin/python" "$@"
+# For a client that cannot send its environment. Below `uv run`, a worker could not stay warm.
+# The job brings its own flockrun, which the project may take from a path that the node lacks.
+FROM_PROJECT = """\
+command -v uv >/dev/null || { echo "node $FLOCKWORK_NODE has no uv in its PATH: install it" >&2; exit 127; }
+export VIRTUAL_ENV="$PWD/.venv" UV_PROJECT_ENVIRONMENT="$PWD/.venv" PATH="$PWD/.venv/bin:$PATH"
+{ %s; } </dev/null >&2 && exec python "$@"
 """
+UV_SYNC = r"""uv sync -q -p "$0" || { grep -sA2 '^name = "flockrun"' uv.lock | grep -qE '= "(\.\.|/|.:|file:)' &&
+uv sync -q -p "$0" --frozen --no-install-package flockrun; }"""
+UV_PIP = """uv venv -q --no-project -p "$0" &&
+grep -vE '^flockrun *@ *file:|^([.][.]|/|file:).*/flockrun-[^/]*[.]whl' requirements.txt | uv pip install -q -r -"""
+PROJECT_TABLE = re.compile(rb"^[^\w#\n]*\[\s*(project|tool\.uv\.workspace|dependency-groups)\s*\]", re.MULTILINE)
 
 # With the id of the process, which differs after a fork, this identifies the program.
 _PROGRAM = uuid.uuid4().hex
@@ -107,9 +112,16 @@ class Launcher:
         self._client = client
         self._given_spec, self._spec = spec, spec.copy()
         self._cwd = self._spec.pop("cwd", None)
+        if spec.get("sync"):
+            project = "." if project is None else project
+            if installed_program() is None:
+                raise FlockworkError(
+                    "sync needs the program flockwork, which comes with the wheel of flockrun for Linux\n"
+                    'hint: without it, pass project=".", and return the content of the files from the calls'
+                )
         if self._cwd is not None:
             if project is not None:
-                raise ValueError("cwd cannot be used with project: the calls start in a copy of the project")
+                raise ValueError("cwd cannot be used with project or sync: the calls start in a copy of the project")
             self._cwd = os.path.abspath(self._cwd) if system.IS_LINUX else os.fspath(self._cwd)
         self.project = None if project is None else Path(project).resolve()
         if self.project is not None and not self.project.is_dir():
@@ -123,40 +135,73 @@ class Launcher:
         self._variables: dict[str, str] = {}
         # With `key`, equal calls of two programs must give equal jobs. So these jobs get new processes.
         # A cache key leaves out the two variables, but it would cover the id.
-        if keep_warm and not spec.get("key"):
-            own = uuid.uuid4().hex
+        own = uuid.uuid4().hex
+        if not spec.get("key"):
+            self._variables = {"FLOCKRUN_EXECUTOR": own}  # `flockwork ps` joins the jobs of a function by it
+        is_warm = bool(keep_warm) and not spec.get("key") and not spec.get("sync")
+        if is_warm:
             owner = f"{_PROGRAM}-{os.getpid()}" if reuse is Reuse.PROGRAM and not self.has_own_workers else own
             self._id = None if reuse is Reuse.UNTIL_EDIT or spec.get("cache") else own
             self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}", "FLOCKRUN_EXECUTOR": owner}
-        # A project is a part of the key. With `key`, the user says which calls are equal.
+        # A project and its environment are parts of the key. With `key`, the user says which calls are equal.
         self.compares_modules = bool(spec.get("cache")) and project is None and not spec.get("key")
         # As with loky, the calls of joblib get their own globals. So do those whose results other programs may reuse.
         is_repeatable = reuse is Reuse.PROGRAM or spec.get("cache") or spec.get("key")
         shares_globals = initializer is not None or not is_repeatable
+        self._follows_edits = reuse is Reuse.UNTIL_EDIT or bool(spec.get("cache"))
         self._setup = Setup(self._pickle_initializer(self._initializer), shares_globals, 0)
-        self._owns_workers = bool(self._variables) and (reuse is not Reuse.PROGRAM or self.has_own_workers)
+        self._owns_workers = is_warm and (reuse is not Reuse.PROGRAM or self.has_own_workers)
         # The newest job of each kind of worker on each node.
         self._jobs_with_workers: dict[tuple[str, str | None], str] = {}
-        self._interpreter = self._choose_interpreter(python)
-        self._project_files: dict[str, StoredFile] = {}
-        self._project_used_at = 0.0
+        self._python = None if python is None else os.fspath(python)
+        if self._python and system.IS_LINUX and "/" in self._python and self.project is None and "image" not in spec:
+            self._python = os.path.abspath(self._python)
+        self._chooses_software = python is None and "image" not in spec
+        self._new_shipment = Shipment(client, self._spec, self.project, self._chooses_software)
+        # With `key`, the jobs of other systems stay equal to those of earlier versions as long as they work.
+        ships_at_once = self._chooses_software and not system.IS_LINUX and not spec.get("key")
+        self.shipment = self._new_shipment if self.project is not None or ships_at_once else None
+        self._has_tried_shipment = False
+        self._build = self.project and _build_command(self.project)
+        self._nodes_without_python: set[str] = set()
+        self._data_used_at = 0.0
         self._uploads: weakref.WeakKeyDictionary[Part, tuple[float, asyncio.Task[StoredFile]]]
         self._uploads = weakref.WeakKeyDictionary()
 
-    def _choose_interpreter(self, python: str | None) -> list[str]:
-        if python is not None:
-            python = os.fspath(python)
-            is_local = system.IS_LINUX and "/" in python and self.project is None and "image" not in self._spec
-            return [os.path.abspath(python) if is_local else python]
-        if self.project is None and system.IS_LINUX:
-            return [sys.executable]
-        build = None if self.project is None else build_command(self.project)
-        if system.IS_LINUX and "image" not in self._spec:
-            # Nodes that have this interpreter then use it. uv looks only for one outside of a virtual environment.
-            places = dict.fromkeys(map(os.path.dirname, [sys.executable, os.path.realpath(sys.executable)]))
-            self._spec.setdefault("submitter_env", {"PATH": ":".join(places)})
-        script = FIND_PYTHON if build is None else WITH_UV.format(build=build, failed=UV_FAILED)
-        return ["sh", "-c", script, PYTHON_VERSION]
+    def may_ship_instead(self, spec: SpecArgs) -> bool:
+        """Whether this job relies on what its node has, and a job with a shipment could replace it."""
+        return self._chooses_software and RUNTIME_FILE not in spec.get("files_in", {})
+
+    async def ship(self, after_failure: bool = False) -> None:
+        """Gives all later jobs a shipment, because no node can do without."""
+        await self._new_shipment.store()
+        if self.shipment is None and after_failure:
+            # The failed job keeps its key, and its row in `flockwork ps`.
+            if key := self._spec.get("key"):
+                self._spec["key"] = f"{key}-sent"
+            else:
+                self._variables["FLOCKRUN_EXECUTOR"] += "-sent"
+        self.shipment = self._new_shipment
+
+    async def try_to_ship(self) -> bool:
+        """Lets the nodes take part that lack the directory or the interpreter. Otherwise the others do all the work."""
+        if self.shipment is None and not self._has_tried_shipment and not self._spec.get("key"):
+            self._has_tried_shipment = True
+            try:
+                await self._new_shipment.store()
+            except FlockworkError as error:
+                logging.getLogger("flockrun").warning("flockrun: warning: only some nodes take part: %s", error)
+            if self._new_shipment.is_complete:
+                self.shipment = self._new_shipment
+        return self.shipment is not None
+
+    def avoid_node_of(self, job: AsyncJob) -> bool:
+        """Keeps later jobs off a node that lacks Python or uv. Returns false if this job has found no better one."""
+        node, spec = job.attempts[-1]["node"], job._answer["spec"]
+        if not self._chooses_software or "software" in spec or "key" in self._spec:
+            return False
+        self._nodes_without_python.add(node)
+        return node not in spec.get("avoided_nodes", [])
 
     @property
     def has_own_workers(self) -> bool:
@@ -165,7 +210,7 @@ class Launcher:
 
     @property
     def place_of_python(self) -> str:
-        return f"at {self._interpreter[0]}" if len(self._interpreter) == 1 else "in its PATH"
+        return f"at {self._python}" if self._python else "in its PATH"
 
     def setup_for(self, function: object) -> Setup:
         """Returns the setup of a call that is submitted now. Only one thread at a time may ask."""
@@ -176,7 +221,7 @@ class Launcher:
             initializer = with_globals_of(function, self._initializer) if is_first else self._initializer
             pickled, self._initializer = self._pickle_initializer(initializer), initializer
             self._awaits_function_of_script &= not is_first
-        setup = Setup(pickled, shares_globals, self._reloads.count() if self._id else 0)
+        setup = Setup(pickled, shares_globals, 0 if self._follows_edits else self._reloads.count())
         if setup != self._setup:  # waiting calls share the memory of equal setups
             self._setup = setup
         return self._setup
@@ -194,22 +239,19 @@ class Launcher:
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(asyncio.gather(*ending, return_exceptions=True), END_TIMEOUT)
 
-    async def store_project(self) -> None:
-        """Stores the project and the data, unless the nodes still have them. So all calls see the same files."""
-        is_due = time.time() > self._project_used_at + STORED_FOR
-        if is_due and self._given_spec.get("data"):
+    async def store_inputs(self, reloads: int = 0, submitted_at: float = 0) -> None:
+        """Stores the data and the shipment, unless the nodes still have them. So all calls see the same files."""
+        if time.time() > self._data_used_at + STORED_FOR and self._given_spec.get("data"):
             await self._client._store_data(stored := self._given_spec.copy(), self.project)
             self._spec["files_in"], self._spec["data"] = stored["files_in"], stored["data"]
-        if is_due and self.project is not None:
-            files = await self._client.store_project(self.project, without=other_inputs(self._spec))
-            self._project_files = {"./": files, RUNTIME_FILE: await self._client.store(_runtime())}
-        self._project_used_at = time.time()
+        self._data_used_at = time.time()
+        if self.shipment is not None:
+            await self.shipment.store(reloads, follows_edits=self._follows_edits, submitted_at=submitted_at)
 
     async def prepare(
         self, name: str, calls: Sequence[Pickled], seconds: float, setup: Setup, edits: Hashes | None = None
     ) -> tuple[list[str], SpecArgs]:
-        """Stores what the calls need. Returns the command and the spec of a job that begins calls for `seconds`."""
-        await self.store_project()
+        """Stores the arguments. Returns the command and the spec of a job that begins calls for `seconds`."""
         pickled = [*calls, *([setup.initializer] if setup.initializer else [])]
         uploads = {part: self._upload(part) for call in pickled for part in pickles.parts_of(call)}
         # Other jobs may wait for the same upload.
@@ -229,7 +271,7 @@ class Launcher:
             "max_calls": self._max_calls,
             "executor": self._id and f"{self._id}-{setup.reloads}",
             "project_path": None if self.project is None else _search_path_in(self.project),
-            "keeps_files": bool(spec.get("files_out")),
+            "keeps_files": bool(spec.get("files_out") or spec.get("sync")),
         }
         if setup.shares_globals:
             work["shares_globals"] = True
@@ -237,7 +279,13 @@ class Launcher:
             work["edited_modules"] = sorted(edits.items())  # only for the key
         spec["stdin"] = pickle.dumps(work, protocol=4)
         spec["env"] = {**self._variables, **spec.get("env", {})}
-        files = {f"{INPUT_DIRECTORY}/{name}": file for name, file in inputs.items()} | self._project_files
+        files = {f"{INPUT_DIRECTORY}/{name}": file for name, file in inputs.items()}
+        if self.shipment is not None:
+            files |= self.shipment.files
+            if self.shipment.software is not None:
+                spec["software"] = self.shipment.software
+            if self.shipment.secrets:
+                spec["secrets"] = sorted({*spec.get("secrets", []), *self.shipment.secrets})
         # With `files_in`, even if empty, a spec has no `cwd`. So jobs with and without inputs can share a worker.
         if files or not spec.get("files_out"):
             spec["files_in"] = {**spec.get("files_in", {}), **files}
@@ -253,17 +301,31 @@ class Launcher:
         # The results are read at once, so the nodes need not keep these jobs for a week.
         # `Job::retention` of the nodes knows this value and the command, and keeps a failed job like any other.
         spec: SpecArgs = {"name": name, "ttl": "1day", **self._spec}
+        if self.shipment is not None and self._chooses_software and system.IS_LINUX:
+            # Nodes that have this interpreter then use it. uv looks only for one outside of a virtual environment.
+            places = [*dict.fromkeys(map(os.path.dirname, [sys.executable, os.path.realpath(sys.executable)]))]
+            spec.setdefault("submitter_env", {"PATH": ":".join(places + (os.get_exec_path() if cwd else []))})
+        if avoided := sorted([*self._nodes_without_python] * FAILURES_AS_PROOF):
+            spec["avoided_nodes"] = avoided  # type: ignore[typeddict-unknown-key]
         if directory := self._cwd or cwd:
             spec["env"] = {**spec.get("env", {}), "FLOCKRUN_PATH": ":".join([directory, *sys_path])}
         if cwd and not self._cwd:
             # A node that has another directory at this path removes it from FLOCKRUN_PATH.
             origin = {"directory": current_dir.directory_id(), "path": cwd}
+            if self._chooses_software and self.shipment is None:
+                origin["needed_for"] = "."
             spec["cwd_origin"] = origin  # type: ignore[typeddict-unknown-key]
         return work, spec
 
     def _command(self) -> list[str]:
-        program = ["-m", "flockrun.worker"] if self.project is None else [RUNTIME_FILE]
-        return [*self._interpreter, *program, PYTHON_VERSION, "-"]
+        program = ["-m", "flockrun.worker"] if self.shipment is None else [RUNTIME_FILE]
+        if self._python is not None:
+            interpreter = [self._python]
+        elif system.IS_LINUX and (self.shipment is None or self.shipment.software is not None):
+            interpreter = [sys.executable]
+        else:
+            interpreter = ["sh", "-c", FROM_PROJECT % self._build if self._build else FIND_PYTHON, PYTHON_VERSION]
+        return [*interpreter, *program, PYTHON_VERSION, "-"]
 
     def _upload(self, part: Part) -> asyncio.Task[StoredFile]:
         begun_at, upload = self._uploads.get(part, (0.0, None))
@@ -274,9 +336,11 @@ class Launcher:
         return upload
 
 
-def other_inputs(spec: SpecArgs) -> list[str]:
-    """Returns the paths in a job that its project must leave free."""
-    return [RUNTIME_FILE, INPUT_DIRECTORY, *spec.get("files_in", {}), *map(os.fspath, spec.get("data", []))]
+def _build_command(project: Path) -> str | None:
+    settings = project / "pyproject.toml"
+    if settings.is_file() and PROJECT_TABLE.search(settings.read_bytes()):  # it may have only the settings of tools
+        return UV_SYNC
+    return UV_PIP if (project / "requirements.txt").is_file() else None
 
 
 def _search_path_in(project: Path) -> list[str]:
@@ -284,16 +348,3 @@ def _search_path_in(project: Path) -> list[str]:
     entries = [Path(os.path.realpath(entry)) for entry in sys.path]
     inside = [entry.relative_to(project) for entry in entries if entry.is_relative_to(project)]
     return [entry.as_posix() for entry in inside if "site-packages" not in entry.parts]
-
-
-def _runtime() -> bytes:
-    """Returns a zip file that Python runs as a worker. Equal packages give equal bytes."""
-    content = io.BytesIO()
-    with zipfile.ZipFile(content, "w") as archive:
-        main = Path(python_version.__file__).read_text()
-        main += "exit_unless_python_is(sys.argv[1])\nfrom flockrun.worker import main\nsys.exit(main(sys.argv[2]))\n"
-        archive.writestr(zipfile.ZipInfo("__main__.py"), main)
-        for package in [Path(__file__).parent, Path(cloudpickle.__file__).parent]:
-            for source in sorted([*package.rglob("*.py"), *package.glob("*.toml")]):
-                archive.writestr(zipfile.ZipInfo(source.relative_to(package.parent).as_posix()), source.read_bytes())
-    return content.getvalue()

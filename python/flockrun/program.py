@@ -1,4 +1,4 @@
-"""Finds the program `flockwork`, and runs local clusters with it."""
+"""Finds the program `flockwork`, and runs its commands and local clusters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import sysconfig
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from . import system
 from .errors import FlockworkError
@@ -39,6 +40,23 @@ def find_program() -> str:
         why = "is not installed: install the wheel of flockrun for Linux" if system.IS_LINUX else "runs only on Linux"
         raise FlockworkError(f"the program flockwork {why}\nhint: {LOGIN_HINT}")
     return path
+
+
+def run_program(
+    addr: str | None, token: str | None, directory: Path | None, *arguments: str
+) -> subprocess.CompletedProcess[str]:
+    """Runs a command for the cluster of a client, and captures its output. Blocks."""
+    given = {name: value for name, value in [("FLOCKWORK_ADDR", addr), ("FLOCKWORK_TOKEN", token)] if value}
+    command = [find_program(), *arguments]
+    return subprocess.run(command, cwd=directory, env=os.environ | given, capture_output=True, errors="replace")
+
+
+def json_of(answer: subprocess.CompletedProcess[str]) -> Any:
+    """Returns the output of a command, or raises its error."""
+    if answer.returncode != 0:
+        kind = ClusterUnreachable if answer.returncode == 5 else FlockworkError
+        raise kind(answer.stderr.strip().removeprefix("error: "))
+    return json.loads(answer.stdout)
 
 
 @contextmanager

@@ -10,17 +10,15 @@ from __future__ import annotations
 
 import codecs
 import ipaddress
-import json
 import os
 import re
-import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from .errors import ClusterUnreachable, FlockworkError
-from .program import LOGIN_HINT, installed_program
+from .program import LOGIN_HINT, installed_program, json_of, run_program
 from .system import state_folder, user_folder, write_private
 from .tokens import Token
 
@@ -71,22 +69,12 @@ def read_settings(addr: str | None, token_text: str | None) -> Settings:
         raise FlockworkError(str(error) if token_text else f"FLOCKWORK_TOKEN: {error}") from None
     texts = named_addresses(addr) or (token.addresses if token else ())
     socket = None
-    if (not texts or has_ssh_hosts(token)) and (program := installed_program()):
-        texts, socket = _ask_program(program, addr, given)
+    if (not texts or has_ssh_hosts(token)) and installed_program():
+        config = json_of(run_program(addr, given, None, "client-config"))
+        texts, socket = config["addresses"], config.get("socket")
     elif not texts:
         raise ClusterUnreachable(f'no node is known\nhint: {LOGIN_HINT}, or name a node: Client("HOST:PORT")')
     return Settings([parse_address(text, token, is_for_all=bool(given)) for text in texts], token, socket)
-
-
-def _ask_program(program: str, addr: str | None, token: str | None) -> tuple[list[str], str | None]:
-    """Returns the addresses that the command line would use, and its socket if it goes through SSH."""
-    given = {name: value for name, value in (("FLOCKWORK_ADDR", addr), ("FLOCKWORK_TOKEN", token)) if value}
-    answer = subprocess.run([program, "client-config"], env=os.environ | given, capture_output=True, text=True)
-    if answer.returncode != 0:
-        kind = ClusterUnreachable if answer.returncode == 5 else FlockworkError
-        raise kind(answer.stderr.strip().removeprefix("error: "))
-    config = json.loads(answer.stdout)
-    return config["addresses"], config.get("socket")
 
 
 def has_ssh_hosts(token: Token | None) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypedDict
 
 State = Literal["pending", "running", "succeeded", "failed", "cancelled"]
@@ -76,7 +76,18 @@ class SpecArgs(TypedDict, total=False):
     schedule: Mapping[str, Any]
     secrets: Sequence[str]
     serve: Sequence[Mapping[str, Any]]
+    software: Mapping[str, Any]
     submitter_env: Mapping[str, str]
+
+
+def check_keywords(function: str, given: Iterable[str], known: Collection[str]) -> None:
+    """Refuses the other names in `**spec`, as Python does for a function without it."""
+    for name in given:
+        if name not in known:
+            import difflib
+
+            guess = "".join(f". Did you mean {close!r}?" for close in difflib.get_close_matches(name, known, 1))
+            raise TypeError(f"{function}() got an unexpected keyword argument {name!r}{guess}")
 
 
 class RetryArgs(TypedDict, total=False):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import io
 import os
 import pickle
 import sys
@@ -36,6 +37,10 @@ from .written_files import SIDE_FILE, WrittenFiles
 
 # The node gives the files below this directory to one job, and keeps all others for the next jobs of the worker.
 INPUT_DIRECTORY = ".attempt"
+# The local modules of the caller, if they have travelled.
+MODULES_FILE = ".flockrun-modules.zip"
+# Begins the lines of a traceback in the output. The executor does not print them, because it raises the exception.
+LOG_ONLY = "flockrun| "
 # A job with larger outcomes begins no further call.
 MAX_JOURNAL_BYTES = 64 << 20
 # The exit code of a job whose files are not where its caller expects them.
@@ -47,6 +52,8 @@ Work = dict[str, Any]
 
 def main(path: str) -> int:
     work = _read_work(0 if path == "-" else path)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # the caller shows each line while the call runs
     channel = Channel.open()
     worker = Worker(Script() if work.get("shares_globals") else None, is_warm=channel is not None)
     modules = LoadedModules(worker.own_directory)
@@ -168,7 +175,9 @@ class Worker:
             os.chdir(self._directory_of_initializer)
         if self._calls == 0:
             first = [os.getcwd(), *map(os.path.abspath, work["project_path"] or [])]
-            sys.path[:] = dict.fromkeys([*first, *sys.path])
+            sent = [path for path in [os.path.join(self.own_directory, MODULES_FILE)] if os.path.exists(path)]
+            # The originals come first where the node has them, because their other files lie beside them.
+            sys.path[:] = dict.fromkeys([*first, *sys.path, *sent] if is_shared else [*first, *sent, *sys.path])
         if is_shared or work["keeps_files"]:
             self._written = None
             return
@@ -229,7 +238,7 @@ def run(
     except BaseException as error:
         text = traceback.format_exc()
         with contextlib.suppress(OSError, ValueError):  # the call may have closed the stream
-            print(text, file=sys.stderr)
+            print("".join(f"{LOG_ONLY}{line}\n" for line in text.splitlines()), end="", file=sys.stderr)
         try:
             pickled = dumps((error.with_traceback(None), text))
             pickle.loads(pickled)  # some exceptions can only be written

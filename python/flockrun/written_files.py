@@ -17,6 +17,7 @@ from pathlib import Path
 WRITTEN_MARKER = "has-written"
 SKIPPED = """.attempt .git .hg .jj .svn node_modules .nox .pixi .tox .venv
     .cache __pycache__ .ipynb_checkpoints .mypy_cache .pytest_cache .ruff_cache""".split()
+OWN_NAMES = {*SKIPPED, ".tmp", ".flockrun.zip", ".flockrun-modules.zip"}
 ENVIRONMENT_MARKERS = {"pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"}
 # A heuristic for the paths that libraries write on the side, such as `app.log` or `lightning_logs/0/hparams.yaml`.
 SIDE_FILE = re.compile(r"(^|/)\.|(?<![a-z])(logs?|cache|catboost_info)(?![a-z])", re.IGNORECASE)
@@ -35,7 +36,7 @@ class WrittenFiles:
                     self._files[path] = _version(path)
             if not is_recursive:
                 break
-        self.began_empty = not any(names - {*SKIPPED, ".tmp"} for _, names in self._directories.values())
+        self.began_empty = not any(names - OWN_NAMES for _, names in self._directories.values())
 
     def find(self) -> set[str]:
         """Returns the relative paths of the files that are new or changed since the start."""

@@ -17,13 +17,12 @@ def blocks(page: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("page", [*sorted(page.name for page in PAGES.glob("python*.md")), "scikit-learn.md"])
-def test_programs_print_what_the_page_shows(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+def test_programs_print_what_the_page_shows(client: object, page: str, tmp_path: Path) -> None:
     shown = blocks(page)
     programs = [(text, shown[at + 1][1]) for at, (language, text) in enumerate(shown) if language == "python"]
     assert programs
     for program, output in programs:
-        ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=200)
+        ran = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, timeout=200)
         assert ran.stdout == output, ran.stderr
 
 

@@ -57,6 +57,7 @@ def test_keys_and_caches_of_the_previous_release_stay_valid(tmp_path: Path) -> N
         def results(age: str) -> dict[str, str | None]:
             (tmp_path / "edited/model.py").write_text(f"age = {age!r}")
             env = os.environ | {"FLOCKWORK_ADDR": node.address, "PYTHONPATH": str(package.parent)}
+            env["FLOCKWORK_NODE_SOFTWARE"] = "1"  # an environment that travels is a further part of a cache key
             command = [sys.executable, "main.py", age, *expected]
             return json.loads(subprocess.check_output(command, cwd=tmp_path, env=env))
 

@@ -200,11 +200,11 @@ def test_joblib_keeps_its_workers_until_an_edit(node: Node, tmp_path: Path, monk
         assert joblib.Parallel(2)([look()])[0] != first
 
 
-def test_interpreter_that_a_node_cannot_start_has_a_hint(new_executor, project: Path, monkeypatch) -> None:
-    for name, reason in [("input.txt", "cannot be executed"), ("missing", "does not exist")]:
+def test_interpreter_that_no_node_has_is_replaced(new_executor, project: Path, monkeypatch) -> None:
+    monkeypatch.setenv("FLOCKWORK_NODE_SOFTWARE", "1")
+    for name, options in [("input.txt", {}), ("missing", {"key": "replaced"})]:
         monkeypatch.setattr(sys, "executable", str(project / name))
-        with pytest.raises(JobFailed, match=f"(?s){reason}.*hint: .*project=.*python="):
-            pid_in(new_executor())
+        assert new_executor(**options).submit(abs, -1).result() == 1
 
 
 def test_each_job_has_its_own_output_and_variables(node: Node, new_executor) -> None:
@@ -556,7 +556,8 @@ def write_wheel(directory: Path, name: str) -> Path:
 @pytest.mark.parametrize(
     "add", ["uv init --bare && uv add ../*.whl ./*.whl", "ls ../*.whl ./*.whl > requirements.txt"], ids=["uv", "pip"]
 )
-def test_node_needs_no_wheel_of_flockrun(new_executor, tmp_path: Path, add: str) -> None:
+def test_node_needs_no_wheel_of_flockrun(new_executor, tmp_path: Path, monkeypatch, add: str) -> None:
+    monkeypatch.setenv("FLOCKWORK_NODE_SOFTWARE", "1")
     (project := tmp_path / "study").mkdir()
     write_wheel(project, "extra")
     wheel = write_wheel(tmp_path, "flockrun")
@@ -576,7 +577,8 @@ def test_old_python_is_named(new_executor, project: Path, version: str) -> None:
 
 
 @pytest.mark.parametrize("file", ["pyproject.toml", "requirements.txt"])
-def test_uv_builds_the_environment(new_executor, project: Path, file: str) -> None:
+def test_uv_builds_the_environment(new_executor, project: Path, monkeypatch, file: str) -> None:
+    monkeypatch.setenv("FLOCKWORK_NODE_SOFTWARE", "1")
     write_wheel(project, "extra")
     text = '[project]\nname = "p"\nversion = "1"\ndependencies = ["{}"]' if file == "pyproject.toml" else "{}"
     options = {"project": project, "env": {"UV_FIND_LINKS": str(project), "UV_OFFLINE": "1"}}
@@ -586,8 +588,9 @@ def test_uv_builds_the_environment(new_executor, project: Path, file: str) -> No
     assert executor.submit(lambda: __import__("decorated").value()).result() == 7
     assert pid_in(executor) == pid_in(executor)
     (project / file).write_text(text.format("misspelt"))
-    with pytest.raises(JobFailed, match=r"(?s)^job \w+ failed: uv cannot build.*misspelt"):
+    with pytest.raises(JobFailed) as raised:
         pid_in(new_executor(**options))
+    assert "misspelt" in raised.value.stderr
 
 
 def test_written_file_gets_a_warning(new_executor, project: Path, recwarn) -> None:
