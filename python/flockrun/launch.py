@@ -6,7 +6,7 @@ can give them to the same worker. The variable FLOCKRUN_EXECUTOR keeps the jobs 
 | the executor has | the node starts |
 |---|---|
 | `python` | that interpreter |
-| a `Shipment` with an environment | the interpreter with the path of this one, which the node swaps for that of its copy |
+| a `Shipment` with an environment | the interpreter of its copy, in place of the one that the command names |
 | another one, whose project names its dependencies | the interpreter of an environment that uv builds |
 | any other shipment | `python3.X` or `python3` from the `PATH` |
 | none of these | the interpreter with the path of this one, only in the directory of this program |

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from . import system
-from .errors import FlockworkError
+from .errors import ClusterUnreachable, FlockworkError
 
 if TYPE_CHECKING:
     from .client import Client
