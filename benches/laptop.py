@@ -6,7 +6,7 @@ without a limit. Each round gets new hosts.
 
 - A time runs from the first command until the results are on the laptop. Wrong results give exit code 1.
 - ssh keeps its connections open. Each command of flockwork opens its own.
-- With --through-ssh, port 7070 drops the packets of the laptop, so flockwork uses its shared SSH connection. It needs nft.
+- With --through-ssh, port 7070 is closed, so flockwork uses its shared SSH connection. That needs nft and sshd.
 - With --round-trip-ms 500, each second stands for about two round trips that follow each other.
 
 hosts.py describes the hosts, and what they need. The line needs /dev/net/tun, and the projects git. `ssh` also needs

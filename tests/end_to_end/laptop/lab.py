@@ -8,7 +8,7 @@
 - All commands run as `ana`, who is not root. Only the laptop has flockwork and a key. No machine has systemd or cron.
 - The machines share no directory but this machine's `/usr`, read-only.
 - The names of the hosts are aliases in the laptop's `~/.ssh/config`. No traffic leaves the namespaces.
-- With `jump_host=True`, the laptop reaches the hosts only by `ssh` through a further machine, and their port 7070 is closed.
+- With `jump_host=True`, the laptop reaches the hosts only through the sshd of `gate`, and port 7070 is closed.
 - The set-up needs root. Each machine ends with the process that has booted it.
 """
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Uses clusters whose port 7070 is closed, behind a jump host: `tests/end_to_end/laptop/through_ssh.py BINARY [CASE...]`.
+"""Uses clusters behind a jump host: `tests/end_to_end/laptop/through_ssh.py BINARY [CASE...]`.
 
-The case `python` installs the dependencies of flockrun from PyPI.
+Their port 7070 is closed. The case `python` installs the dependencies of flockrun from PyPI.
 """
 
 import json
@@ -11,9 +11,9 @@ import select
 import shutil
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
+import tomllib
 from lab import USER_ID, Machine, lab, obstacle
 from long_work import job, live_nodes, wait_until
 
@@ -230,9 +230,7 @@ def python(laptop: Machine, a: Machine, *_: Machine) -> None:
     assert "needs the program flockwork" in laptop.run("echo word | python3 lib/script.py", expect=1).stderr
 
 
-CASES = {
-    case.__name__: case for case in (quick, commands, losses, office, password, own_connection, forbidden, python)
-}
+CASES = {case.__name__: case for case in (quick, commands, losses, office, password, own_connection, forbidden, python)}
 
 
 def main() -> None:
