@@ -113,7 +113,7 @@ LONG_NEEDS = {
     "cluster-FOLDER layers": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
     "docs": "src/",
     # The helpers in tests/common.
-    "new-cluster manage ages sync long-work guides recipes snakemake": "tests/common/host_files",
+    "new-cluster manage ages sync long-work guides recipes software snakemake": "tests/common/host_files",
     "projects python package": "tests/common/laptop_and_nodes",
     "sbatch slurm slurm-more parallel projects everyday": "tests/common/local_cluster",
     "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
@@ -141,7 +141,10 @@ LONG_NEEDS = {
     "guides": "src/cli/add/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/"
     " docs/guide/from-a-laptop docs/guide/several-machines docs/guide/test-suites",
     "recipes": "python/flockrun/ src/cli/compat/slurm/ tests/end_to_end/laptop/ docs/use-from/workflow-tools",
-    "snakemake": "python/snakemake python/flockrun/ src/executor/files/ examples/snakemake/ tests/end_to_end/laptop/",
+    "software": "src/cli/submit/software/ src/executor/software/ src/cli/client/ python/flockrun/"
+    " tests/end_to_end/laptop/",
+    "snakemake": "python/snakemake python/flockrun/ src/cli/submit/software/ src/executor/software/ src/executor/files/"
+    " examples/snakemake/ tests/end_to_end/laptop/",
     "package": "packaging/ Cargo.toml",
     "portable arm": "packaging/build src/allocator src/io/os/ src/executor/sandbox/ tests/platforms/portable/"
     " Cargo.lock",
