@@ -2,8 +2,9 @@
 """Runs the guides that need SSH or other programs, from a laptop: `tests/end_to_end/laptop/guides.py BINARY`.
 
 - Each line of a `text` block that begins with `$ ` must succeed, and print the lines that the page shows below it.
+- A line with `source` counts for the later ones of its page.
 - A `toml` block is appended to `pyproject.toml`.
-- The machines have no internet. They install from a read-only mirror, which this script fills from PyPI and npm.
+- Only the laptop has uv, and index.py stands in for PyPI.
 - Needs root, sshd, and Node.js in /usr/bin.
 """
 
@@ -14,15 +15,15 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import zipfile
 from pathlib import Path
 
+from index import Index
 from lab import Machine, lab, obstacle
 
 SKIPPED = 77
 GUIDE = Path(__file__).resolve().parents[3] / "docs/guide"
 # uv locks a project for all platforms, so it also wants the last two.
-PACKAGES = ["uv==0.13.15", "pytest==9.2.0", "pytest-cov==7.1.0", "pytest-split==0.11.0", "colorama", "tomli"]
+PACKAGES = ["pytest==9.2.0", "pytest-cov==7.1.0", "pytest-split==0.11.0", "colorama", "tomli"]
 PYPROJECT = """
 [project]
 name = "calc"
@@ -46,13 +47,16 @@ def masked(line: str) -> list[str]:
 def follow(laptop: Machine, page: str) -> None:
     """Does what a page says, in the directory `work`."""
     count = 0
+    prepare = "cd work"
     for language, block in re.findall(r"^```(\w+)\n(.*?)^```$", (GUIDE / page).read_text(), re.MULTILINE | re.DOTALL):
         if language == "toml":
             with (laptop.home / "work/pyproject.toml").open("a") as settings:
                 settings.write(block)
         for step in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
             command, *shown = step.splitlines()
-            output = laptop.run(f"cd work; {command} 2>&1").stdout
+            output = laptop.run(f"{prepare}; {command} 2>&1").stdout
+            if command.startswith("source "):
+                prepare += f"; {command}"
             printed = [masked(line) for line in output.splitlines()]
             for line in shown:
                 assert masked(line) in printed, f"{page}: `{command}` has not printed\n{line}\nbut\n{output}"
@@ -61,23 +65,13 @@ def follow(laptop: Machine, page: str) -> None:
     print(f"ok: {count} commands of {page}", flush=True)
 
 
-def fill_mirror(mirror: Path) -> None:
-    pip = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3", "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*pip, "download", "-d", mirror, *PACKAGES], check=True)
-    with zipfile.ZipFile(next(mirror.glob("uv-*.whl"))) as wheel:
-        (mirror / "uv").write_bytes(wheel.read(next(name for name in wheel.namelist() if name.endswith("scripts/uv"))))
-    (mirror / "uv").chmod(0o755)
-    subprocess.run(["npm", "install", "--silent", "--ignore-scripts", "--prefix", mirror, "mocha@10.8.2"], check=True)
-    subprocess.run(["chmod", "-R", "a+rX", mirror], check=True)
+def download(index: Index, tools: Path) -> None:
+    index.add_wheels(*PACKAGES)
+    index.download_uv(tools)
+    subprocess.run(["npm", "install", "--silent", "--ignore-scripts", "--prefix", tools, "mocha@10.8.2"], check=True)
 
 
-def use_mirror(machine: Machine, mirror: Path) -> None:
-    (machine.root / "local/bin/uv").symlink_to(mirror / "uv")
-    (machine.root / "etc/uv").mkdir()
-    (machine.root / "etc/uv/uv.toml").write_text(f'offline = true\nno-index = true\nfind-links = ["{mirror}"]\n')
-
-
-def create_project(laptop: Machine, mirror: Path) -> None:
+def create_project(laptop: Machine, tools: Path) -> None:
     """Writes a project with three tests for pytest and one for mocha. Each Python test covers another function."""
     python = laptop.run("python3 -c 'import sys; print(*sys.version_info[:2], sep=\".\")'").stdout.strip()
     files = {
@@ -92,7 +86,7 @@ def create_project(laptop: Machine, mirror: Path) -> None:
     for name, text in files.items():
         (work / name).parent.mkdir(exist_ok=True)
         (work / name).write_text(text)
-    shutil.copytree(mirror / "node_modules", work / "node_modules", symlinks=True)
+    shutil.copytree(tools / "node_modules", work / "node_modules", symlinks=True)
     laptop.own_files()
     laptop.run("cd work; uv sync")
 
@@ -101,7 +95,8 @@ def check_failed_shard(laptop: Machine) -> None:
     """A failed test fails the command, and its report still comes back."""
     page = (GUIDE / "test-suites.md").read_text()
     [command] = re.findall(r"^\$ (.*--junitxml.*)", page, re.MULTILINE)
-    laptop.run(f"cd work; sed -i 's/== 0/== 1/' tests/test_add.py; {command}", expect=1)
+    laptop.run("sed -i 's/== 0/== 1/' work/tests/test_add.py")
+    laptop.run(f"cd work; source .venv/bin/activate; {command}", expect=1)
     reports = (laptop.home / "work/reports").glob("junit-*.xml")
     assert sorted(report.read_text().count("<failure") for report in reports) == [0, 0, 1]
 
@@ -112,16 +107,16 @@ def main() -> None:
         print(f"skipped: the guides from a laptop, because {reason}")
         sys.exit(SKIPPED)
     os.umask(0o022)
-    with tempfile.TemporaryDirectory(prefix="flockwork-mirror-") as directory:
-        mirror = Path(directory)
-        fill_mirror(mirror)
-        with lab(sys.argv[1], "abcd", [mirror]) as (laptop, hosts):
-            for machine in (laptop, *hosts.values()):
-                use_mirror(machine, mirror)
+    with tempfile.TemporaryDirectory(prefix="flockwork-tools-") as directory:
+        tools = Path(directory)
+        index = Index(tools / "index")
+        download(index, tools)
+        with lab(sys.argv[1], "abcd") as (laptop, hosts), index.serving(laptop, *hosts.values()):
+            shutil.copy(tools / "uv", laptop.root / "local/bin")
             laptop.run("mkdir work; printf 'pear\\napple\\n' >work/words.txt")
             follow(laptop, "from-a-laptop.md")
             follow(laptop, "several-machines.md")
-            create_project(laptop, mirror)
+            create_project(laptop, tools)
             follow(laptop, "test-suites.md")
             check_failed_shard(laptop)
 
