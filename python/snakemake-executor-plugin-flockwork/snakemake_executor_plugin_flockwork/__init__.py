@@ -4,10 +4,10 @@
 |---|---|
 | `executor` | answers Snakemake's scheduler |
 | `accesses`, `sources` | find the files that a workflow needs without declaring them |
-| `plan`, `resources`, `software` | translate a job of Snakemake, in the scheduler's thread |
+| `plan`, `resources` | translate a job of Snakemake, in the scheduler's thread |
 | `volatile` | finds the values that may differ on a node |
 | `unsent` | finds the files that a job names but does not get |
-| `cluster`, `transfers` | upload, submit, wait and fetch, in a background thread |
+| `cluster`, `environment`, `transfers` | upload, submit, wait and fetch, in a background thread |
 | `start.sh`, `runner` | run on the node |
 """
 

@@ -1,11 +1,9 @@
 """Records the files that the code of a Snakefile reads or lists, because each node runs that code again."""
 
-import inspect
 import os
 import sys
 from collections import defaultdict
 from collections.abc import Mapping
-from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
@@ -45,15 +43,6 @@ class Recorder:
 
     def accesses(self, workflow: object, scope: Scope) -> list[Access]:
         return list(self._accesses.get((id(workflow), scope), ()))
-
-    def loaded_modules(self, workflow: object) -> set[str]:
-        """Returns the top-level modules that the Snakefile has loaded, also through a library such as pandas."""
-        scopes = [scope for owner, scope in list(self._accesses) if owner == id(workflow)]
-        read = {str(access.path) for scope in scopes for access in self.accesses(workflow, scope)}
-        # `getattr` would load a lazy module.
-        specs = (inspect.getattr_static(module, "__spec__", None) for module in list(sys.modules.values()))
-        files = (spec for spec in specs if isinstance(spec, ModuleSpec))
-        return {spec.name.partition(".")[0] for spec in files if spec.origin in read or spec.cached in read}
 
     def readers(self, workflow: object, path: Path) -> set[Scope]:
         """Returns the scopes that have read the file, or something within the directory."""

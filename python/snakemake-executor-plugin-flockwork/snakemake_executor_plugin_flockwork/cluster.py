@@ -15,6 +15,7 @@ from ._flockrun.client import AsyncClient, AsyncJob
 from ._flockrun.errors import FlockworkError
 from ._flockrun.project import File
 from ._flockrun.types import StoredFile
+from .environment import Environment
 from .plan import Plan
 from .sources import Sources
 from .transfers import Bundle, Transfers, upload_period
@@ -39,11 +40,12 @@ class Outcome:
 class Cluster:
     """The jobs of one call of Snakemake. Their names begin with `prefix`."""
 
-    def __init__(self, client: AsyncClient, sources: Sources, command: list[str]) -> None:
+    def __init__(self, client: AsyncClient, sources: Sources, command: list[str], environment: Environment) -> None:
         self.prefix = f"smk-{uuid.uuid4().hex[:8]}-"
         self.sources = sources
         self._client = client
         self._command = command
+        self._environment = environment
         self._transfers = Transfers(client)
         self._watcher = Watcher(client, self.prefix)
         self._uploads = asyncio.Semaphore(MAX_TRANSFERS)
@@ -106,6 +108,7 @@ class Cluster:
         spec["name"] = (self.prefix + plan.name).encode()[:MAX_NAME_BYTES].decode(errors="ignore")
         spec["files_out"] = [runner.OUTPUTS]
         async with self._uploads:
+            spec.update(await self._environment.fields(has_gpus=bool(spec.get("gpus"))))
             common = await self._common_files()
             inputs = await in_thread(Bundle, plan.inputs)
             sent = self._common_versions | inputs.files

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shlex
+import sys
 from collections.abc import AsyncIterator
 from importlib import metadata
 from itertools import islice
@@ -13,17 +14,16 @@ from snakemake_interface_common.exceptions import WorkflowError
 from snakemake_interface_executor_plugins.executors.base import SubmittedJobInfo
 from snakemake_interface_executor_plugins.executors.remote import RemoteExecutor
 
-from . import software
 from ._flockrun.background import event_loop, run
 from ._flockrun.client import AsyncClient
 from ._flockrun.errors import FlockworkError
 from ._flockrun.project import _listed
-from .accesses import RECORDER
 from .cluster import CANCEL_SECONDS, Cluster, Outcome
+from .environment import Environment
 from .plan import Plan, plan_of, updated_outputs
 from .resources import members_of, most_cpus
 from .runner import INTERNALS, has_internal
-from .sources import MAX_PLACEHOLDERS, Sources, local_files
+from .sources import MAX_PLACEHOLDERS, Sources
 from .temporary import TemporaryFiles
 from .unsent import UnsentFiles
 
@@ -129,12 +129,10 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
         except FlockworkError as error:
             raise WorkflowError(f"flockwork: {error}") from None
         self._max_cpus = most_cpus(nodes)
-        rules = [rule for rule in self.workflow.rules if rule.script and not (self._has_conda and rule.conda_env)]
-        code = sources.snakefiles | local_files(rule.basedir.join(str(rule.script)) for rule in rules)
-        imported = software.imported_modules(code, sources.required | sources.undeclared)
-        precommand = self.workflow.remote_execution_settings.precommand
-        command = software.start_command(imported, RECORDER.loaded_modules(self.workflow), precommand)
-        cluster = Cluster(self._client, sources, command)
+        precommand = self.workflow.remote_execution_settings.precommand or ""
+        python = f"{sys.version_info.major}.{sys.version_info.minor}"
+        command = ["bash", "plugin/start.sh", precommand, sys.executable, python, metadata.version("snakemake")]
+        cluster = Cluster(self._client, sources, command, Environment(self._client, self.logger))
         self.logger.info(f"flockwork: `flockwork ps --name '{cluster.prefix}*'` lists the jobs")
         return cluster
 

@@ -34,12 +34,12 @@ class Sources:
 
     def __init__(self, workflow: Any, logger: Any) -> None:
         self._workflow = workflow
-        self.snakefiles = local_files(workflow.included)
+        snakefiles = local_files(workflow.included)
         start = Path(workflow.workdir_init)
-        directories = {Path.cwd(), start, *(file.parent for file in self.snakefiles)}
+        directories = {Path.cwd(), start, *(file.parent for file in snakefiles)}
         self._roots = {directory for directory in directories if directories.isdisjoint(directory.parents)}
         read, self.placeholders = self.accessed(None)
-        self.required = read | self.snakefiles | local_files(workflow.overwrite_configfiles or ())
+        self.required = read | snakefiles | local_files(workflow.overwrite_configfiles or ())
         self.required |= local_files(self.travelling(workflow.configfiles))
         modules = (path for path in read if path.suffix == ".py")
         self.volatile = VolatileValues(RECORDER.snakefiles, modules, workflow.globals)

@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """Runs Snakemake from a laptop on three hosts that share nothing: `pipelines.py BINARY [CASE...]`.
 
-The hosts have only uv, and a directory of wheels in place of PyPI. No machine has a Rust compiler.
+Only the laptop has uv and Snakemake, and index.py stands in for PyPI. No machine has a Rust compiler.
 """
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from index import Index
 from lab import USER_ID, Machine, lab, obstacle
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -25,23 +27,16 @@ SINGLE = f"{REMOTE} --snakefile ~/snakefiles/single_rules.smk"
 Hosts = dict[str, Machine]
 
 
-def download(tools: Path) -> None:
-    subprocess.run([sys.executable, "-m", "venv", tools / "venv"], check=True)
-    # The machines have only the Python in /usr.
-    pip = [tools / "venv/bin/pip", "--quiet", "--disable-pip-version-check", "--python", "/usr/bin/python3"]
-    packages = [REPOSITORY / "python" / PLUGIN, "pytest", "hatchling"]
-    subprocess.run([*pip, "wheel", "--wheel-dir", tools / "wheels", *packages], check=True)
-    subprocess.run([*pip, "wheel", "--wheel-dir", tools / "wheels", OLDEST], check=True)
-    subprocess.run([*pip, "install", "--root-user-action=ignore", "--target", tools / "uv", "uv"], check=True)
+def download(index: Index, tools: Path) -> None:
+    index.add_wheels(REPOSITORY / "python" / PLUGIN, "pytest", "hatchling")
+    index.add_wheels(OLDEST)
+    index.download_uv(tools)
     subprocess.run(["git", "clone", "--quiet", "--bare", "--no-hardlinks", REPOSITORY, tools / "git"], check=True)
     subprocess.run(["chown", "-hR", str(USER_ID), tools], check=True)
 
 
-def install(laptop: Machine, hosts: Hosts, tools: Path) -> None:
-    settings = f'offline = true\nno-index = true\nfind-links = ["{tools}/wheels"]'
-    for machine in (laptop, *hosts.values()):
-        machine.run(f"mkdir -p .local/bin .config/uv; ln -s {tools}/uv/bin/uv .local/bin")
-        machine.run(f"echo '{settings}' >.config/uv/uv.toml")
+def install(laptop: Machine, tools: Path) -> None:
+    shutil.copy(tools / "uv", laptop.root / "local/bin")
     shutil.copytree(Path(__file__).with_name("snakefiles"), laptop.home / "snakefiles")
     results = shutil.ignore_patterns(".snakemake", "reads", "results")
     shutil.copytree(REPOSITORY / "examples/snakemake", laptop.home / "example", ignore=results)
@@ -168,17 +163,24 @@ def absolute_outputs(laptop: Machine, hosts: Hosts) -> None:
 
 
 def packages(laptop: Machine, hosts: Hosts) -> None:
-    """Only the Python of the hosts has `lab_library`. The index has `iniconfig`, and lacks `unpublished`."""
-    site = "$(python3 -m site --user-site)"
-    for host in hosts.values():
-        host.run(f"mkdir -p {site}; echo 'answer = 42' >{site}/lab_library.py")
-    laptop.run("""cd venv/lib/*/site-packages; touch unpublished.py; mkdir -p unpublished-1.dist-info
-        printf 'Name: unpublished\\nVersion: 1\\n' >unpublished-1.dist-info/METADATA
-        echo unpublished.py,, >unpublished-1.dist-info/RECORD""")
+    """A rule finds the same programs as in a local run, wherever the environment is in the user's PATH."""
     laptop.run("mkdir packages; cd packages; cp ../snakefiles/packages.smk Snakefile")
-    log = laptop.run(f"cd packages; {REMOTE}", timeout=900).stderr
-    assert laptop.run("cat packages/answer").stdout == "42 iniconfig\n"
-    assert "unpublished==1" in str(jobs_of(laptop, log)["answer"]["spec"]["command"])
+    for path, expected in [
+        ("$PATH", "iniconfig True missing"),
+        ("~/venv/bin:$PATH", "iniconfig False found"),
+        ("$PATH:~/venv/bin", "iniconfig True found"),
+    ]:
+        for command in LOCAL, REMOTE:
+            script = f"cd packages; PATH={path} {command} --forceall --config module=iniconfig >&2; cat programs"
+            assert laptop.run(script, timeout=900).stdout.split() == expected.split(), (path, command)
+
+    run = f"cd packages; FLOCKWORK_NODE_SOFTWARE=1 {REMOTE} --forceall"
+    assert "has neither uv nor Snakemake" in laptop.run(run, expect=1).stderr
+    for host in hosts.values():
+        shutil.copy(laptop.root / "local/bin/uv", host.root / "local/bin")
+    assert laptop.run(f"{run} >&2; cat programs", timeout=900).stdout.split() == ["json", "True", "missing"]
+    for host in hosts.values():
+        (host.root / "local/bin/uv").unlink()
 
 
 def interrupt(laptop: Machine, _: Hosts) -> None:
@@ -199,8 +201,10 @@ def interrupt(laptop: Machine, _: Hosts) -> None:
 
 
 def traffic(laptop: Machine, _: Hosts) -> None:
+    # The first job also sends uv.
+    laptop.run(f"mkdir traffic; cd traffic; {REMOTE} --snakefile ~/snakefiles/packages.smk", timeout=900)
     sent = "cat /sys/class/net/eth0/statistics/tx_bytes"
-    script = f"mkdir traffic; cd traffic; {sent}; {SINGLE} checksum --cores 9999; md5sum --quiet -c checksum; {sent}"
+    script = f"cd traffic; {sent}; {SINGLE} checksum --cores 9999; md5sum --quiet -c checksum; {sent}"
     result = laptop.run(script)
     assert int(laptop.run("cat traffic/threads").stdout) == jobs_of(laptop, result.stderr)["large"]["spec"]["cpus"]
     before, after = map(int, result.stdout.split())
@@ -246,11 +250,14 @@ def main() -> None:
     if subprocess.run("test -x /usr/bin/seqtk && /usr/bin/python3 -c 'import tomllib'", shell=True).returncode:
         print("skipped: /usr/bin lacks seqtk, or Python 3.11 or later")
         return
+    os.umask(0o022)
     with tempfile.TemporaryDirectory(prefix="flockwork-tools-") as directory:
-        tools = Path(directory)
-        download(tools)
-        with lab(sys.argv[1], tools=[tools]) as (laptop, hosts):
-            install(laptop, hosts, tools)
+        index = Index(Path(directory, "index"))
+        tools = Path(directory, "tools")
+        tools.mkdir()
+        download(index, tools)
+        with lab(sys.argv[1], tools=[tools]) as (laptop, hosts), index.serving(laptop, *hosts.values()):
+            install(laptop, tools)
             for case in (*CASES, oldest, example):
                 if len(sys.argv) == 2 or case.__name__ in sys.argv[2:]:
                     case(laptop, hosts)

@@ -1,12 +1,11 @@
-# Loads a module without an `import` statement, as pandas loads openpyxl, and calls the Python of the node.
-import contextlib
+# Loads a module without an `import` statement, as pandas loads openpyxl, and says which programs a rule finds.
 import importlib
 
-LOADED = importlib.import_module("iniconfig").__name__
-with contextlib.suppress(ImportError):
-    importlib.import_module("unpublished")
+LOADED = importlib.import_module(config.get("module", "json")).__name__
 
 
-rule answer:
-    output: "answer"
-    shell: "python3 -c 'import lab_library; print(lab_library.answer, \"{LOADED}\")' >{output}"
+rule programs:
+    output: "programs"
+    shell:
+        "(echo {LOADED}; python3 -c 'import sys; print(sys.prefix == \"/usr\")'; "
+        "command -v snakemake >/dev/null && echo found || echo missing) >{output}"

@@ -1,0 +1,67 @@
+"""Asks the program flockwork to send the environment of Snakemake, which each node then builds."""
+
+import asyncio
+import json
+import os
+import sys
+from typing import Any
+
+from ._flockrun.background import in_thread
+from ._flockrun.client import AsyncClient
+from ._flockrun.errors import FlockworkError
+from ._flockrun.program import installed_program, run_program
+from ._flockrun.types import SpecArgs
+from .transfers import upload_period
+
+# Why no environment travels, by the program's `reason`. A user who has set `node_software` needs no warning.
+OBSTACLES = {
+    "no_program": "the program flockwork is not installed here",
+    "no_environment": "Snakemake is not in a virtual environment or one of conda",
+    "old_node": "a node still runs 0.8.0",
+}
+
+
+class Environment:
+    def __init__(self, client: AsyncClient, logger: Any) -> None:
+        self._client = client
+        self._logger = logger
+        self._lock = asyncio.Lock()
+        self._fields: dict[tuple[int, bool], SpecArgs] = {}
+        self._logged = {""}
+
+    async def fields(self, has_gpus: bool) -> SpecArgs:
+        """Returns what a spec needs for the environment. With GPUs, the program refuses a PyTorch without CUDA."""
+        async with self._lock:
+            key = upload_period(), has_gpus
+            if key not in self._fields:
+                self._fields[key] = await self._send(has_gpus)
+            return self._fields[key]
+
+    async def _send(self, has_gpus: bool) -> SpecArgs:
+        answer: dict[str, Any] = {"software": None, "reason": "no_program"}
+        if installed_program():
+            options = ["--python", sys.executable, "--no-project", *(["--gpus"] if has_gpus else [])]
+            done = await in_thread(run_program, self._client, None, "client-software", *options)
+            if done.returncode != 0:
+                raise FlockworkError(done.stderr.strip().removeprefix("error: "))
+            self._log_once(done.stderr.strip())
+            answer = json.loads(done.stdout)
+        if answer["software"]:
+            return {"software": answer["software"], "secrets": answer["secrets"], "submitter_env": _head_of_path()}
+        if obstacle := OBSTACLES.get(answer["reason"]):
+            self._log_once(f"flockwork: {obstacle}, so the rules use the Python packages of the nodes")
+        return {}
+
+    def _log_once(self, text: str) -> None:
+        if text not in self._logged:
+            self._logged.add(text)
+            self._logger.info(text)
+
+
+def _head_of_path() -> dict[str, str]:
+    """Returns PATH up to the environment, which so keeps its position. The node appends its own PATH."""
+    directories = os.get_exec_path()
+    own = os.path.dirname(sys.executable)
+    if own not in directories:
+        return {}
+    return {"PATH": os.pathsep.join(directories[: directories.index(own) + 1])}
