@@ -48,6 +48,7 @@ pub fn software_main() -> Option<ExitCode> {
         exchange: work_dir.exchange(),
         variables: std::env::vars_os().collect(),
         program: words.next()?.into(),
+        arguments: words.collect(),
         launcher: Vec::new(),
     };
     let node = setup.text("FLOCKWORK_NODE");
@@ -56,7 +57,7 @@ pub fn software_main() -> Option<ExitCode> {
             let advice = "add --node-software to use the software of the nodes";
             (126, Failure::Environment(format!("node {node} cannot build your environment: {error}; {advice}")))
         }
-        Ok(()) => match setup.execute(words) {
+        Ok(()) => match setup.execute() {
             error if error.kind() == ErrorKind::NotFound => {
                 (127, Failure::Program(format!("`{}` was not found on node {node}", setup.program.display())))
             }
@@ -76,6 +77,7 @@ struct Setup {
     exchange: PathBuf,
     variables: Variables,
     program: PathBuf,
+    arguments: Vec<OsString>,
     launcher: Vec<String>,
 }
 
@@ -210,6 +212,13 @@ impl Setup {
         {
             self.program = Some(self.site().join(rest)).filter(|own| own.exists()).unwrap_or_else(|| prefix.join(rest));
         }
+        // A shell line, `time` or `mpirun` would otherwise start whatever the node has at that path.
+        let [of_user, of_node] = [original, prefix].map(|dir| format!("{}/bin/", dir.display()));
+        for argument in &mut self.arguments {
+            if let Some(text) = argument.to_str() {
+                *argument = text.replace(&of_user, &of_node).into();
+            }
+        }
         if self.site().is_dir() {
             self.set("FLOCKWORK_SITE", self.site());
             if prefix == original {
@@ -256,13 +265,13 @@ impl Setup {
     }
 
     /// Returns only after a failure.
-    fn execute(&self, arguments: impl Iterator<Item = OsString>) -> io::Error {
+    fn execute(&self) -> io::Error {
         let mut program = self.program.clone();
         if !self.launcher.is_empty() && program == Path::new(job_tasks::program(true)) {
             // For the launcher, "self" is another process. This process becomes the launcher.
             program = std::env::current_exe().unwrap_or(program);
         }
-        let mut words = self.launcher.iter().map(OsString::from).chain([program.into()]).chain(arguments);
+        let mut words = self.launcher.iter().map(OsString::from).chain([program.into()]).chain(self.arguments.clone());
         let name = words.next().unwrap_or_default();
         let mut command = Command::new(&name);
         command.args(words).envs(&self.variables);

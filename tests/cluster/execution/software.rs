@@ -94,6 +94,8 @@ async fn eight_tasks_build_once_and_only_from_the_named_index() {
     assert_eq!(cluster.outputs(0, &ids).await, ["python 1\n"; 8]);
     spec["command"] = json!(["/home/ana/.venv/bin/python", "by its path"]);
     assert_eq!(run(&cluster, &spec).await.success(), "python by its path\n");
+    spec["command"] = json!(["sh", "-c", "/home/ana/.venv/bin/python in a line"]);
+    assert_eq!(run(&cluster, &spec).await.success(), "python in a line\n");
     let installs = installs(&desk);
     assert!(installs.len() == 1 && installs[0].contains("--default-index=https://private"), "{installs:?}");
     assert!(!installs[0].contains("public"), "{installs:?}");
