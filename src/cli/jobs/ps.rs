@@ -376,7 +376,9 @@ fn add_to_row(row: &mut ShortJobView, older: &ShortJobView) {
         *counts.of(row.state) += 1;
     }
     *counts.of(older.state) += 1;
-    if importance(older.state) > importance(row.state) {
+    // An executor cancels a job that it replaces. After Ctrl-C, no newer job ends later.
+    let is_replaced = older.state == JobState::Cancelled && older.ended_at < row.ended_at;
+    if !is_replaced && importance(older.state) > importance(row.state) {
         row.id = older.id;
         row.state = older.state;
     }
