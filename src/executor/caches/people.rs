@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use super::{entries_of, remove_dir};
 use crate::launch::account::Identity;
-use crate::software::shared;
+use crate::software::shared::{self, Eviction};
 use flockwork_io::credentials::Credentials;
 use flockwork_io::log::info;
 use flockwork_io::machine::DiskSpace;
@@ -218,13 +218,14 @@ impl CacheDirs {
             let mut bytes = size_of_dir(files.clone());
             let excess = bytes.saturating_sub(self.limit_bytes);
             let wanted = excess.max(DiskSpace::at(&self.dir).bytes_missing_for_cache(0));
-            if wanted > 0 && bytes != u64::MAX {
-                let eviction = shared::evict(&files, wanted);
-                bytes = bytes.saturating_sub(eviction.freed).saturating_sub(eviction.needed);
-            }
+            let eviction = if bytes == u64::MAX { Eviction::default() } else { shared::evict(&files, wanted) };
+            // The cache of uv has the packages of a needed environment once more.
+            bytes = bytes.saturating_sub(eviction.freed).saturating_sub(eviction.needed.saturating_mul(2));
             let pause: Duration = begun.elapsed() * MEASURE_IDLE_FACTOR;
             if let Some(current) = self.state.lock().current.get_mut(&key) {
                 (current.bytes, current.next_measurement) = (bytes, Instant::now() + pause);
+                // The environments can go when their jobs have ended.
+                current.may_have_changed |= eviction.needed > 0;
             }
         }
     }

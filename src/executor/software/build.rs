@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::tool_runs::{ToolRuns, Variables, has_program};
+use crate::caches::remove_dir;
 use crate::files::work_dirs::entries_of;
 use flockwork_model::spec::software::{Packages, PythonPackage};
 
@@ -83,10 +84,12 @@ impl<'a> Installer<'a> {
             check_records(&packages.pypi, &site)?;
             fs::write(site.join("flockwork.pth"), SITE_HOOK)?;
         }
-        match flockwork_io::removal::remove(&dir.join("micromamba")) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        remove_dir(&dir.join("micromamba"));
+        // Packages of conda and downloaded Pythons lack some bytecode, and no job can add it later.
+        let mut compile = self.runs.command(self.prefix.join("bin/python"));
+        // This fails without Python, and for packages that ship invalid files as examples.
+        let _ = self.runs.run("compile Python files", compile.args(["-I", "-m", "compileall", "-qq", "-j4"]).arg(dir));
+        Ok(())
     }
 
     /// Installs editable projects into `site`, which belongs to one attempt.

@@ -1,7 +1,7 @@
 //! `ToolRuns` runs uv, micromamba and pixi for a job, with their output in a log and their progress on standard error.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -40,7 +40,7 @@ impl ToolRuns {
         Ok(Self { variables, log, lock: lock.try_clone()? })
     }
 
-    pub(super) fn command(&self, tool: &str) -> Command {
+    pub(super) fn command(&self, tool: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(tool);
         command.env_clear().envs(&self.variables);
         command
@@ -51,7 +51,7 @@ impl ToolRuns {
     /// # Errors
     /// The kind is `Interrupted` if a signal has ended the tool, for example because of a limit of this job.
     pub(super) fn run(&self, goal: &str, command: &mut Command) -> io::Result<()> {
-        let tool = command.get_program().to_string_lossy().into_owned();
+        let tool = Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
         let log = File::create(&self.log)?;
         command.stdin(self.lock.try_clone()?).stdout(Stdio::from(log.try_clone()?)).stderr(log);
         let mut child = command.spawn().map_err(|error| io::Error::other(format!("`{tool}` cannot start: {error}")))?;

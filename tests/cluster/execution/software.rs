@@ -10,6 +10,7 @@ use crate::cluster::{Cluster, last_attempt, send_request, text};
 use crate::files::Desk;
 use crate::program::{CommandResult, Running};
 use crate::skip::skip;
+use crate::{eventually, seconds};
 
 /// Notes its arguments in `$CALLS`. It fails on the nodes in `$OFFLINE`, and `$KILL` kills it with its job.
 const UV: &str = r#"#!/bin/sh
@@ -219,6 +220,25 @@ async fn sync_returns_the_work_of_the_job_and_not_that_of_its_setup() {
     let files = files.to_string();
     assert!(job["state"] == "succeeded" && !job["attempts"].to_string().contains(".venv"), "{job}");
     assert!(files.contains("result") && !files.contains("egg-info") && !files.contains(".venv"), "{files}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn full_cache_loses_the_old_environment_and_keeps_the_latest() {
+    let cluster = Cluster::with(1, |_| "--cache-limit 1MiB".to_owned()).await;
+    let uv = format!("{UV}head -c 700000 /dev/urandom >\"$site/large\"\n");
+    let mut paths = Vec::new();
+    for version in ["1", "2"] {
+        let mut environment = venv();
+        environment["packages"]["pypi"][0]["version"] = json!(version);
+        let spec = spec_with(&cluster, environment, &[("bin/uv", &uv)], "printf %s $VIRTUAL_ENV").await;
+        paths.push(run(&cluster, &spec).await.success());
+    }
+    eventually("the old environment is evicted", seconds(60), async || {
+        if fs::exists(&paths[0]).unwrap() { Err("it exists".to_owned()) } else { Ok(()) }
+    })
+    .await;
+    assert!(fs::exists(&paths[1]).unwrap());
 }
 
 #[tokio::test]
