@@ -1,15 +1,14 @@
 """Asks the program flockwork to send the environment of Snakemake, which each node then builds."""
 
 import asyncio
-import json
+import functools
 import os
 import sys
 from typing import Any
 
 from ._flockrun.background import in_thread
 from ._flockrun.client import AsyncClient
-from ._flockrun.errors import FlockworkError
-from ._flockrun.program import installed_program, run_program
+from ._flockrun.program import installed_program, json_of, run_program
 from ._flockrun.types import SpecArgs
 from .transfers import upload_period
 
@@ -41,11 +40,10 @@ class Environment:
         answer: dict[str, Any] = {"software": None, "reason": "no_program"}
         if installed_program():
             options = ["--python", sys.executable, "--no-project", *(["--gpus"] if has_gpus else [])]
-            done = await in_thread(run_program, self._client, None, "client-software", *options)
-            if done.returncode != 0:
-                raise FlockworkError(done.stderr.strip().removeprefix("error: "))
+            run = functools.partial(run_program, self._client._addr, self._client._token, None)
+            done = await in_thread(run, "client-software", *options)
+            answer = json_of(done)
             self._log_once(done.stderr.strip())
-            answer = json.loads(done.stdout)
         if answer["software"]:
             return {"software": answer["software"], "secrets": answer["secrets"], "submitter_env": _head_of_path()}
         if obstacle := OBSTACLES.get(answer["reason"]):
