@@ -91,7 +91,7 @@ async fn colleague_gets_the_revealed_cells_and_no_inputs() {
     let script = format!(
         "{REPAIRED_SWEEP}; shared=$(flockwork submit --own-dir --table rows.csv --tasks-per-job 2 --hold -- echo {{k}})
         export FLOCKWORK_TOKEN=$(flockwork token create bea --role read -o id)
-        table $first 1-4,6-; flockwork job $shared -o json | grep -c '\"(hidden)\",*$'
+        table $first 1-4,6-; flockwork job $shared -o json | grep -c '^ *\"(hidden)\"'
         (flockwork job $first -o json; flockwork ps $first -o json) | grep -c geheim || true
         flockwork fetch $first --inputs --to ../old 2>&1 | grep -c 'only for its submitter'
         flockwork results sweep 2>&1 | grep -c \"name .sweep., but $retry of \""
