@@ -309,6 +309,9 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
     };
     let of_project = project_matches(pod);
     let own_uid = Opener::new(pod, &dir).own_uid;
+    // A heuristic for `uv run` and `pixi run`, whose environment is only a means. `uv sync` asks for one.
+    let has_run = pod.spec().command.iter().any(|line| line.split_whitespace().any(|word| word == "run"));
+    let runs_in_own_environment = pod.spec().software.is_some() && has_run;
     let find = move || {
         let mut found = find_with_fallback(&dir, tmp, &view, &patterns, &stop)?;
         let is_untouched = |(path, stamp): &(String, Stamp)| {
@@ -319,6 +322,9 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
         found[0].1.remove_untouched(&old, &patterns)?;
         if let Some(snapshot) = snapshot {
             snapshot.find_changes(&dir, &view, &mut found[0].1, &stop)?;
+            if runs_in_own_environment {
+                found[0].1.environments.retain(|dir| dir != ".venv" && dir != ".pixi");
+            }
             if let Some(uid) = own_uid {
                 found[0].1.leave_out_foreign(&dir, uid);
             }
