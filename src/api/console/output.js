@@ -53,14 +53,16 @@ function useOutput(id) {
   useEffect(() => {
     if (output.isOver) return undefined;
     const reading = new AbortController();
-    const read = async () => {
-      const url = urlOf(`/v1/jobs/${id}/logs?attempt=all&last_bytes=${MAX_CHARACTERS}${mayStream ? "&follow" : ""}`);
+    /** Returns whether the job has ended, and all output was read. */
+    const read = async (follows) => {
+      const url = urlOf(`/v1/jobs/${id}/logs?attempt=all&last_bytes=${MAX_CHARACTERS}${follows ? "&follow" : ""}`);
       const answer = await fetch(url, { signal: reading.signal, headers: { accept: "application/x-ndjson" }, cache: "no-store" });
       if (!answer.ok) {
         const { error } = await answer.json().catch(() => ({ error: { message: `${answer.status} ${answer.statusText}` } }));
         throw { ...error, isFinal: answer.status < 500 && answer.status !== 429 };
       }
       const fresh = new Map();
+      let isOver = false;
       for await (const lines of linesOf(answer)) {
         for (const line of lines.filter(({ attempt }) => attempt !== undefined)) {
           const section = extended(fresh.get(line.attempt) ?? { text: "", bytes: 0, isCut: false }, line);
@@ -77,13 +79,19 @@ function useOutput(id) {
           if (room < 0) Object.assign(section, { text: "", isCut: true });
         }
         const last = lines.at(-1) ?? {};
-        setOutput({ sections, error: last.error, isOver: Boolean(last.end) && hasEnded(last) });
+        isOver ||= Boolean(last.end) && hasEnded(last);
+        setOutput({ sections, error: last.error, isOver });
       }
+      return isOver;
+    };
+    // A stream waits for a node that is down, so the stored output comes first.
+    const readAll = async () => {
+      if (!(await read(false)) && mayStream) await read(true);
     };
     // The node may return, or a proxy may find another one.
     const keepReading = async () => {
       while (!reading.signal.aborted) {
-        const error = document.hidden ? null : await read().catch((reason) => reason);
+        const error = document.hidden ? null : await readAll().catch((reason) => reason);
         if (error && !reading.signal.aborted) setOutput((old) => ({ ...old, error: error instanceof TypeError ? new Error("The output has broken off. The page tries again.") : error }));
         if (error?.isFinal) return;
         await new Promise((resolve) => setTimeout(resolve, RECONNECT_DELAY_MS));

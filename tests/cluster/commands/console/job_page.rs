@@ -87,3 +87,16 @@ async fn job_and_its_tasks_show_the_directory_and_the_commit() {
     }
     browser.check_messages();
 }
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn job_that_waits_for_its_dead_node_says_that_output_may_be_missing() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let mut cluster = Cluster::of(3).await;
+    let id = cluster.submit(0, json!({"command": ["sleep", long_sleep()], "require": {"node": "node-2"}})).await;
+    cluster.runs_on(0, &id).await;
+    cluster.kill(2).await;
+    cluster.job_where(0, &id, |job| job["state"] == "pending").await;
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{id}"))).await;
+    browser.wait_for_text("Some output may be missing").await;
+}
