@@ -328,6 +328,7 @@ class AsyncClient:
         self._was_closed = False
         self._notices = Notices()
         self._seen = Seen()
+        self._found_origin: object = None
 
     async def __aenter__(self) -> Self:
         return self
@@ -369,7 +370,8 @@ class AsyncClient:
         if origin is not None:
             times = current_dir.times(origin.get("path", "."), origin.get("needed_for"))
             headers["Flockwork-Cwd-Origin"] = dumps(origin | {"times": times})
-            if origin.get("needed_for"):
+            # The further jobs of an executor do without the time of the check.
+            if origin.get("needed_for") and origin != self._found_origin:
                 headers[CHECK_CWD_HEADER] = "true"
         send = functools.partial(self._read, "POST", "/v1/jobs", json=body, headers=headers)
         try:
@@ -381,6 +383,8 @@ class AsyncClient:
                     'project=".", or pass cwd="." to use a node\'s own copy at this path',
                 )
             raise
+        if origin is not None and "path" in origin:
+            self._found_origin = origin
         self._notices.handle_job(answer)
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 

@@ -1,7 +1,7 @@
 """Asks the kernel which OS user listens on a port of this machine, as `ss` does.
 
-If a node stops, the job of another person can take its port. It would get the requests, and this package would unpickle its
-answers.
+If a node stops, the job of another person can take its port. It would get the requests, and this package would
+unpickle its answers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def own_users() -> set[int]:
 
 
 def user_of_listener(url: str) -> int | None:
-    """Returns the user id of the program that answers at `http://IP:PORT`. `None` if this machine shows no such program."""
+    """Returns the user id of the program that answers at `http://IP:PORT`. `None` if this machine shows none."""
     if sys.platform != "linux":
         return None  # no node runs on this machine
     parts = urlsplit(url)

@@ -137,7 +137,7 @@ def test_failed_job_raises_its_reason(client: Client) -> None:
 
 
 @pytest.mark.quick
-def test_job_starts_like_a_command_of_the_shell(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_starts_like_a_command_of_the_shell(client: Client, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert client.run(["pwd"]).stdout == f"{tmp_path}\n"
     assert client.run(["pwd"], cwd="..").stdout == f"{tmp_path.parent}\n"
@@ -145,7 +145,8 @@ def test_job_starts_like_a_command_of_the_shell(client: Client, tmp_path: Path, 
 
 @pytest.mark.quick
 def test_job_can_be_followed_and_read(client: Client) -> None:
-    script = "for i in 1 2 3; do echo line $i; sleep 0.1; done; printf end; head -c 100000 /dev/zero > $FLOCKWORK_RESULT_FILE"
+    script = "for i in 1 2 3; do echo line $i; sleep 0.1; done; printf end; "
+    script += "head -c 100000 /dev/zero > $FLOCKWORK_RESULT_FILE"
     job = client.submit(["sh", "-c", script], name="follow me")
     assert list(job.logs(follow=True)) == ["line 1\n", "line 2\n", "line 3\n", "end"]
     job.wait()
