@@ -231,8 +231,8 @@ async fn full_cache_loses_the_old_environment_and_keeps_the_latest() {
     for version in ["1", "2"] {
         let mut environment = venv();
         environment["packages"]["pypi"][0]["version"] = json!(version);
-        let spec = spec_with(&cluster, environment, &[("bin/uv", &uv)], "printf %s $VIRTUAL_ENV").await;
-        paths.push(run(&cluster, &spec).await.success());
+        let spec = spec_with(&cluster, environment, &[("bin/uv", &uv)], "echo $VIRTUAL_ENV").await;
+        paths.push(run(&cluster, &spec).await.success().trim().to_owned());
     }
     eventually("the old environment is evicted", seconds(60), async || {
         if fs::exists(&paths[0]).unwrap() { Err("it exists".to_owned()) } else { Ok(()) }
