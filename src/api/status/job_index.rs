@@ -315,6 +315,11 @@ impl Jobs {
         self.entries.values().rev().map(|(_, job)| job)
     }
 
+    /// Whether the job is an array whose tasks the index has not read completely.
+    pub(super) fn lacks_tasks_of(&self, job: &IndexedJob) -> bool {
+        job.is_array() && job.tasks.is_some() && !self.tasks_read.contains_key(&job.id)
+    }
+
     /// Returns the jobs and tasks for which a later retry has succeeded or failed, or a later submit has succeeded.
     pub(super) fn superseded(&self) -> BTreeSet<ObjectId> {
         let retried_array = |job: &IndexedJob| Some((job.id, job.tasks.and(job.retry_of)?));

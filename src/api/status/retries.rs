@@ -73,6 +73,10 @@ fn retried_work(jobs: &Jobs) -> Work {
             members.insert(array);
         }
     }
+    // A task without an entry would count as cancelled.
+    for array in jobs.iter().filter(|job| jobs.lacks_tasks_of(job)) {
+        members.remove(&array.id);
+    }
     let mut work = Work::of(jobs.iter().filter(|job| members.contains(&job.id)).map(|job| Arc::new(job.fact())));
     for task in jobs.iter().filter(|job| array_of(job).is_some_and(|array| members.contains(&array))) {
         work.add_task(task.fact());
