@@ -90,8 +90,8 @@ export function Ring() {
   return html`
     <h1>Ring</h1>
     <p class="lead">There is no manager. Each job id has a fixed place on this ring, and the next live node decides for it. Each node computes the ring from the members that it sees.</p>
-    <${Loaded} from=${convergence}>${(data) => html`<${Agreement} ...${data} />`}<//>
-    <${Loaded} from=${ring}>${({ shares, partitions }) => {
+    <div><${Loaded} from=${convergence}>${(data) => html`<${Agreement} ...${data} />`}<//></div>
+    <div><${Loaded} from=${ring}>${({ shares, partitions }) => {
       const sorted = [...shares].sort((a, b) => byName(a.name, b.name));
       const colourOf = (node) => sorted.findIndex((share) => share.node === node) % COLOURS;
       const nameOf = (node) => shares.find((share) => share.node === node)?.name ?? node;
@@ -104,5 +104,5 @@ export function Ring() {
         <div><${Panel} title="Find a job"><${Lookup} partitions=${partitions} nameOf=${nameOf} id=${id} onInput=${setId} /><//>
           <${Panel} title="What moves">${convergence.data && html`<${Moves} ...${convergence.data} />`}<//></div>
       </div>`;
-    }}<//>`;
+    }}<//></div>`;
 }

@@ -99,17 +99,17 @@ export function SweepView({ job, title, filters, children }) {
     <${SearchBox} value=${filters.get("where") ?? ""} placeholder=${"text, or column<0.1"} aria-label="Filter the tasks" onChange=${(where) => change({ where })} />
     <${StateChoice} filters=${filters} base=${base} />
     <button type="button" id="save" disabled=${!isWhole || wantsCsv} onClick=${() => setWantsCsv(true)}>${wantsCsv ? "Reading…" : "Save all as CSV"}</button>`;
-  return html`
+  // This Preact can misplace siblings when a component changes its number of elements, so these have their own parents.
+  return html`<div>
     <div class="title"><h1>${title}</h1>${isWhole && mayChangeJobOf(job.spec.submitted_by) && html`<${Actions} sweep=${sweep} tasks=${tasks} />`}</div>
-    <${Summary} job=${job} sweep=${sweep} tasks=${tasks} />
-    <${Problem} error=${error} />
-    ${children}
-    <${Plot} tasks=${tasks} rows=${rows} columns=${columns} filters=${filters} change=${change} />
+    <div><${Summary} job=${job} sweep=${sweep} tasks=${tasks} /></div>
+    <div><${Problem} error=${error} />${children}</div>
+    <div><${Plot} tasks=${tasks} rows=${rows} columns=${columns} filters=${filters} change=${change} /></div>
     <${Panel} title="Tasks" aside=${tools}>
       <${Gaps} tasks=${tasks} />
       ${columns.some(({ name, kind }) => name === "code" && kind === "own") && html`<p class="notice">The rows ran different versions of the files.
         ${" "}<code>flockwork fetch CODE --inputs --to DIR</code> returns one to its submitter.</p>`}
       <${Table} rows=${rows} columns=${columns} filters=${filters} change=${change} isRetry=${({ source }) => sweep.retries.has(source)} onShow=${prefer} />
       ${rows.length === 0 && sweep.isMerged && html`<p class="quiet">No task matches.</p>`}
-    <//>`;
+    <//></div>`;
 }

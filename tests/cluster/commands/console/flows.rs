@@ -117,7 +117,7 @@ async fn stalled_flow_is_listed_and_explained_in_the_words_of_its_file() {
 
 /// Returns the name of the newest job's flow, and the names of its steps.
 async fn names_of_newest_flow(cluster: &Cluster) -> Value {
-    let (_, list) = cluster.get(0, "/v1/jobs?fields=row&limit=1").await;
+    let (_, list) = cluster.get(0, "/v1/jobs?fields=row").await;
     let flow = cluster.job(0, &text(&list["jobs"][0]["flow"])).await;
     let steps: Vec<&Value> = flow["steps"].as_array().unwrap().iter().map(|step| &step["name"]).collect();
     json!([flow["name"], steps])
