@@ -6,14 +6,18 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
-use std::io;
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::UNIX_EPOCH;
 
 use super::tool_runs::{ToolRuns, Variables, has_program};
 use crate::caches::remove_dir;
 use crate::files::work_dirs::entries_of;
-use flockwork_model::spec::software::{Packages, PythonPackage};
+use flockwork_model::spec::software::{
+    EDITS_DIR, Edits, Fingerprint, Packages, PythonPackage, RecordedFile, normalized,
+};
 
 /// The variables in which a job or its node can name a mirror of PyPI. The first one counts.
 const MIRROR_VARIABLES: [&str; 3] = ["UV_DEFAULT_INDEX", "UV_INDEX_URL", "PIP_INDEX_URL"];
@@ -81,14 +85,42 @@ impl<'a> Installer<'a> {
             self.runs.run("install your own packages", self.pip_install(&[]).args(shared).args(wheels))?;
         }
         if let Some(site) = site_packages(self.prefix) {
-            check_records(&packages.pypi, &site)?;
+            check_fingerprints(&packages.pypi, &site)?;
             fs::write(site.join("flockwork.pth"), SITE_HOOK)?;
+        }
+        if let Some(edits) = &packages.edits {
+            self.repeat(edits, &stored.join(EDITS_DIR))?;
         }
         remove_dir(&dir.join("micromamba"));
         // Packages of conda and downloaded Pythons lack some bytecode, and no job can add it later.
         let mut compile = self.runs.command(self.prefix.join("bin/python"));
         // This fails without Python, and for packages that ship invalid files as examples.
         let _ = self.runs.run("compile Python files", compile.args(["-I", "-m", "compileall", "-qq", "-j4"]).arg(dir));
+        Ok(())
+    }
+
+    fn repeat(&self, edits: &Edits, sent: &Path) -> io::Result<()> {
+        for (path, hash) in &edits.files {
+            let target = self.prefix.join(path);
+            // A wheel for another platform may lack the file.
+            let _ = fs::remove_file(&target);
+            if hash.is_none() {
+                continue;
+            }
+            let bytes = match String::from_utf8(fs::read(sent.join(path))?) {
+                Ok(text) if !text.contains('\0') => {
+                    text.replace(&edits.prefix, &self.prefix.to_string_lossy()).into_bytes()
+                }
+                Ok(binary) => binary.into_bytes(),
+                Err(binary) => binary.into_bytes(),
+            };
+            target.parent().map(fs::create_dir_all).transpose()?;
+            let mode = sent.join(path).metadata()?.mode();
+            let mut file = fs::File::options().write(true).create_new(true).mode(mode).open(target)?;
+            file.write_all(&bytes)?;
+            // Python would keep the bytecode of the original, if that has the same size and is from the same second.
+            file.set_modified(UNIX_EPOCH)?;
+        }
         Ok(())
     }
 
@@ -170,12 +202,21 @@ fn check_glibc(needed: &str) -> io::Result<()> {
 }
 
 /// Finds a package that has the name and the version of the user's, but other files.
-fn check_records(packages: &[PythonPackage], site: &Path) -> io::Result<()> {
-    let records: String = entries_of(site).filter_map(|dir| fs::read_to_string(dir.join("RECORD")).ok()).collect();
-    match packages.iter().find(|package| !package.record.iter().all(|line| records.contains(line.as_str()))) {
-        Some(PythonPackage { name, version, .. }) => {
-            Err(io::Error::other(format!("the index gives it another {name} {version} than you have")))
+fn check_fingerprints(packages: &[PythonPackage], site: &Path) -> io::Result<()> {
+    let read = |info: PathBuf| {
+        let (name, _) = info.file_name()?.to_str()?.strip_suffix(".dist-info")?.split_once('-')?;
+        let text = |file: &str| String::from_utf8_lossy(&fs::read(info.join(file)).unwrap_or_default()).into_owned();
+        Some((normalized(name), Fingerprint::of(&RecordedFile::all_in(&text("RECORD")), &text("WHEEL"))?))
+    };
+    let installed: Vec<_> = entries_of(site).filter_map(read).collect();
+    for PythonPackage { name, version, fingerprint, .. } in packages {
+        let Some(wanted) = fingerprint else { continue };
+        if !installed.iter().any(|(own, found)| own == name && wanted.fits(found)) {
+            return Err(io::Error::other(format!(
+                "the index gives it another {name} {version} than you have (if yours is from another index, name that in \
+                 PIP_EXTRA_INDEX_URL or UV_INDEX)"
+            )));
         }
-        None => Ok(()),
     }
+    Ok(())
 }

@@ -153,11 +153,23 @@ async fn job_fails_with_the_cause_after_each_node_has_tried() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn edits_replace_the_files_of_packages_and_name_the_copy() {
+    let cluster = Cluster::of(1).await;
+    let mut environment = venv();
+    let files = json!({"bin/python": "hash", "lib/python3.11/site-packages/six-1.dist-info/RECORD": null});
+    environment["packages"]["edits"] = json!({"prefix": "/home/ana/.venv", "files": files});
+    let sent = [("bin/uv", UV), ("edits/bin/python", "#!/bin/sh\ncd /home/ana/.venv && find lib -type f")];
+    let ran = run(&cluster, &spec_with(&cluster, environment, &sent, "python").await).await;
+    assert_eq!(ran.success(), "lib/python3.11/site-packages/flockwork.pth\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn namesake_of_a_package_and_an_old_glibc_fail_the_build() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let (mut namesake, mut modern) = (venv(), venv());
-    namesake["packages"]["pypi"][0]["record"] = json!(["six.py,sha256=other,1"]);
+    namesake["packages"]["pypi"][0]["fingerprint"] = json!({"tags": [], "files": "other", "modules": "other"});
     modern["packages"]["glibc"] = json!("2.999");
     for (environment, cause) in [(namesake, "another six 1"), (modern, "glibc")] {
         let ran = run(&cluster, &spec(&cluster, &desk, environment, "python").await).await;

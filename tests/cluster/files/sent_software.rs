@@ -90,3 +90,14 @@ async fn password_of_an_index_travels_only_as_a_secret() {
     let job = json(&desk, "flockwork job last -o json").await;
     assert!(job["spec"]["secrets"][0] == "INDEX_NETRC" && job["spec"]["env"]["UV_DEFAULT_INDEX"].is_null(), "{job}");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn tasks_with_the_software_of_nodes_inherit_an_index_without_its_password() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"export PIP_INDEX_URL=http://ana:hunter2@127.0.0.1:1/simple UV_INDEX_LAB_PASSWORD=hunter2
+        flockwork parallel --sync --node-software 'echo $PIP_INDEX_URL $UV_INDEX_LAB_PASSWORD' ::: a"#;
+    let ran = Desk::at(&cluster).shell(script).await;
+    assert!(ran.err.contains("--env PIP_INDEX_URL,UV_INDEX_LAB_PASSWORD"), "{ran:?}");
+    assert_eq!(ran.success(), "http://127.0.0.1:1/simple a\n");
+}

@@ -22,11 +22,12 @@ use super::task::Task;
 use super::template::quoted;
 use crate::client::Client;
 use crate::output::error::Failure;
+use crate::output::render::note;
 use crate::session::Session;
 use crate::submit::context::SubmitContext;
 use crate::submit::current_dir;
 use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
-use crate::submit::software::{SoftwareSender, environments_among, is_index_variable};
+use crate::submit::software::{SoftwareSender, environments_among, is_index_variable, without_index_logins};
 use crate::submit::warnings::warn;
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
@@ -175,15 +176,26 @@ impl Specs {
             let mut sender = SoftwareSender::new(session, false, args.node_software, environments)?;
             // Without a command, the inputs are commands.
             let line = if command.is_empty() { "{}".to_owned() } else { command.join(" ") };
-            let mut job = Spec { command: vec!["sh".to_owned(), "-c".to_owned(), line], ..self.template.clone() };
-            // The software brings these settings without their passwords.
             let is_named = |name: &str| args.env.iter().any(|text| text.split([',', '=']).any(|word| word == name));
+            let mut with_login = Vec::new();
+            for (name, value) in std::mem::take(&mut self.template.env) {
+                let clean = if is_named(&name) { Some(value.clone()) } else { without_index_logins(&name, &value) };
+                if clean.as_ref() != Some(&value) {
+                    with_login.push(name.clone());
+                }
+                self.template.env.extend(clean.map(|clean| (name, clean)));
+            }
+            let mut job = Spec { command: vec!["sh".to_owned(), "-c".to_owned(), line], ..self.template.clone() };
+            // The software brings these settings.
             job.env.retain(|name, _| !is_index_variable(name) || is_named(name));
             software = Box::pin(sender.send_for(&job)).await?;
             if let Some(software) = &software {
                 project.note_sent_environment(software.origin());
                 self.template.env = job.env;
                 software.add_to(&mut self.template);
+            } else if !with_login.is_empty() {
+                let names = with_login.join(",");
+                note(&format!("the tasks do not get the login in {names}; `--env {names}` stores it with the job"));
             }
         }
         if sends_program

@@ -1,16 +1,17 @@
 //! Reads the packages of a conda environment from `conda-meta`, and what its user has added to its activation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use flockwork_io::private;
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::indexes::without_credentials;
 use super::python::Distribution;
-use super::shell::{entries_of, name_of, text_of};
+use super::shell::{Shell, entries_of, modified, name_of, text_of};
 
 const ACTIVATION_DIR: &str = "etc/conda/activate.d";
 
@@ -31,36 +32,31 @@ pub(super) struct Conda {
     pub(super) urls: Vec<String>,
     /// The oldest glibc that suits all packages.
     pub(super) glibc: Vec<u32>,
-    /// The files in `conda-meta`, and those of them that cannot be read.
-    pub(super) records: Vec<PathBuf>,
+    /// The files in `conda-meta`. Each has lines with the paths that its package has installed, except bytecode and metadata.
+    pub(super) records: BTreeMap<PathBuf, String>,
     pub(super) unreadable: Vec<PathBuf>,
     /// When conda installed each `*.dist-info`, `*.egg-info` and activation script, by their names.
     installed_at: BTreeMap<String, Option<SystemTime>>,
 }
 
 impl Conda {
-    pub(super) fn read(prefix: &Path) -> Self {
+    pub(super) fn read(shell: &Shell, prefix: &Path) -> Self {
         let mut conda = Self::default();
-        for file in entries_of(&prefix.join("conda-meta")).into_iter().filter(|file| name_of(file).ends_with(".json")) {
-            let record = std::fs::read(&file).ok().and_then(|json| serde_json::from_slice::<Record>(&json).ok());
-            let Some((url, record)) = record.and_then(|record| Some((Url::parse(&record.url).ok()?, record))) else {
+        let dir = prefix.join("conda-meta");
+        let mut records = entries_of(&dir);
+        records.retain(|file| name_of(file).ends_with(".json"));
+        for (summary, file) in summaries(shell, &dir, &records).into_iter().zip(records) {
+            let [url, glibc, names, files] = summary.splitn(4, '\n').collect::<Vec<_>>()[..] else {
                 conda.unreadable.push(file);
                 continue;
             };
-            let hash = record.md5.map(|md5| format!("#{md5}")).unwrap_or_default();
-            conda.urls.push(without_credentials(url) + &hash);
-            for range in record.depends.iter().filter_map(|depend| depend.strip_prefix("__glibc >=")) {
+            conda.urls.push(url.to_owned());
+            for range in glibc.split('/') {
                 conda.glibc = conda.glibc.max(range.split(['.', ',']).map_while(|part| part.parse().ok()).collect());
             }
             let time = modified(&file);
-            for path in &record.files {
-                let of_python = path.split_once("site-packages/").and_then(|(_, rest)| rest.split('/').next());
-                let name = of_python.filter(|name| name.ends_with("-info") || name.ends_with(".egg"));
-                if let Some(name) = name.or_else(|| path.strip_prefix(ACTIVATION_DIR)?.strip_prefix('/')) {
-                    conda.installed_at.insert(name.to_owned(), time);
-                }
-            }
-            conda.records.push(file);
+            conda.installed_at.extend(names.split('/').map(|name| (name.to_owned(), time)));
+            conda.records.insert(file, files.to_owned());
         }
         conda
     }
@@ -80,8 +76,36 @@ impl Conda {
     }
 }
 
-fn modified(file: &Path) -> Option<SystemTime> {
-    file.metadata().and_then(|found| found.modified()).ok()
+/// Returns these lines of a file in `conda-meta`: `URL#MD5`, the ranges of glibc, the names for `installed_at`, and the files.
+fn summarize(file: &Path) -> Option<String> {
+    let Record { url, md5, depends, mut files } = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+    let url = without_credentials(Url::parse(&url).ok()?) + &md5.map(|md5| format!("#{md5}")).unwrap_or_default();
+    let glibc = Vec::from_iter(depends.iter().filter_map(|depend| depend.strip_prefix("__glibc >=")));
+    let mut names: BTreeSet<String> = BTreeSet::new();
+    for path in &files {
+        let of_python = path.split_once("site-packages/").and_then(|(_, rest)| rest.split('/').next());
+        let name = of_python.filter(|name| name.ends_with("-info") || name.ends_with(".egg"));
+        names.extend(name.or_else(|| path.strip_prefix(ACTIVATION_DIR)?.strip_prefix('/')).map(str::to_owned));
+    }
+    files.retain(|path| !path.ends_with(".pyc") && !path.contains(".dist-info/") && !path.contains(".egg-info"));
+    Some([url, glibc.join("/"), Vec::from_iter(names).join("/"), files.join("\n")].join("\n"))
+}
+
+/// Returns the summary of each file, or an empty text. They are kept, because a large environment has tens of MB of JSON.
+fn summaries(shell: &Shell, dir: &Path, records: &[PathBuf]) -> Vec<String> {
+    let versions = Vec::from_iter(records.iter().map(|file| (name_of(file), modified(file))));
+    let stamp = blake3::hash(format!("{} {versions:?}", env!("CARGO_PKG_VERSION")).as_bytes()).to_hex();
+    let cache = (shell.cache_dir_for)(dir).map(|cache| cache.join("summaries"));
+    let kept = cache.as_ref().ok().and_then(|file| std::fs::read_to_string(file).ok()).unwrap_or_default();
+    if let Some(kept) = kept.strip_prefix(stamp.as_str()) {
+        return kept.split('\0').map(str::to_owned).collect();
+    }
+    let read: Vec<String> = records.iter().map(|file| summarize(file).unwrap_or_default()).collect();
+    if !read.iter().any(String::is_empty) {
+        // Without it, the next command is only slower.
+        let _ = cache.and_then(|file| private::replace(&file, format!("{stamp}{}", read.join("\0")).as_bytes()));
+    }
+    read
 }
 
 /// The variables of `conda env config vars set`.

@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use flockwork_model::spec::software::normalized;
 use regex::Regex;
 use reqwest::Url;
 
-use super::python::{Distribution, normalized};
+use super::python::Distribution;
 use super::shell::{Shell, entries_of, field_of, name_of, text_of};
 
 const PYPI: &str = "https://pypi.org/simple";
@@ -179,11 +180,29 @@ impl Settings {
     }
 }
 
-/// Whether a variable names an index, or holds its login.
+/// Whether a variable names an index.
 pub(crate) fn is_index_variable(name: &str) -> bool {
-    let is_login = name.starts_with("UV_INDEX_") && (name.ends_with("_USERNAME") || name.ends_with("_PASSWORD"));
     let names_index = name.ends_with("_INDEX") || name.ends_with("_INDEX_URL");
-    is_login || (name.starts_with("UV_") || name.starts_with("PIP_")) && names_index && !name.contains("_NO_")
+    (name.starts_with("UV_") || name.starts_with("PIP_")) && names_index && !name.contains("_NO_")
+}
+
+/// Returns the value of a variable without the logins of indexes, or `None` if it is only a login.
+pub(crate) fn without_index_logins(name: &str, value: &str) -> Option<String> {
+    if name.starts_with("UV_INDEX_") && (name.ends_with("_USERNAME") || name.ends_with("_PASSWORD")) {
+        return None;
+    }
+    let mut clean = value.to_owned();
+    if is_index_variable(name) || ["PIP_FIND_LINKS", "UV_FIND_LINKS"].contains(&name) {
+        // Only this variable is a list with commas.
+        for entry in value.split(|letter: char| letter.is_whitespace() || letter == ',' && name == "UV_FIND_LINKS") {
+            if let (index, Some(url)) = parse(entry)
+                && (entry.contains(['@', '?']) || url.path().starts_with("/t/"))
+            {
+                clean = clean.replace(entry, &format!("{index}{}", without_credentials(url)));
+            }
+        }
+    }
+    Some(clean)
 }
 
 fn config_dirs(shell: &Shell) -> impl Iterator<Item = PathBuf> {

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | decide what the command needs | `needs` |
 //! | read what is installed, and where it came from | `python`, `conda`, `indexes` |
+//! | find the files that the user has changed | `edits` |
 //! | write the manifest, or refuse the job | `plan` |
 //!
 //! If the cluster has the stored directory already, this costs two requests: one for the nodes, and one for the lease.
 
 mod conda;
+mod edits;
 mod indexes;
 mod needs;
 mod plan;
@@ -24,15 +26,15 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use flockwork_model::id::ObjectId;
 use flockwork_model::resources::Gpus;
-use flockwork_model::spec::software::{MANIFEST_FILE, NETRC_SECRET, SOFTWARE_LEVEL, TOOLS_DIR};
+use flockwork_model::spec::software::{EDITS_DIR, MANIFEST_FILE, NETRC_SECRET, SOFTWARE_LEVEL, TOOLS_DIR};
 use flockwork_model::spec::{Driver, Software, Spec};
 use flockwork_views::NodeView;
 use serde_json::{Value, json};
 
-pub(crate) use self::indexes::is_index_variable;
+pub(crate) use self::indexes::{is_index_variable, without_index_logins};
 use self::needs::Needs;
 use self::plan::{JobTraits, Plan};
-use self::shell::Shell;
+use self::shell::{Shell, is_executable};
 use super::input_files::{Bundle, Fact, Ledger, PROJECT};
 use crate::client::Client;
 use crate::json::spec_of;
@@ -236,7 +238,8 @@ async fn store(client: Option<&Client>, plan: &Plan, origin: &Path) -> Result<So
     let mut bundle = Bundle::with_index_for(origin.join(format!("software {}", tools.join(" "))));
     bundle.add_file(MANIFEST_FILE, manifest.path(), false)?;
     for (name, file) in &plan.files {
-        bundle.add_file(name, file, name.starts_with(TOOLS_DIR))?;
+        let is_edited_program = name.starts_with(EDITS_DIR) && is_executable(file);
+        bundle.add_file(name, file, name.starts_with(TOOLS_DIR) || is_edited_program)?;
     }
     for (name, dir) in &plan.projects {
         bundle.add_project(name, dir).map_err(|failure| Failure {

@@ -19,6 +19,9 @@ const SHELLS: [&str; 8] = ["ash", "bash", "csh", "dash", "fish", "ksh", "sh", "z
 /// Words after which the program of a command is still to come.
 const PREFIXES: &str = "! { do elif else if then until while command env exec nice nohup stdbuf time timeout xargs";
 
+/// The beginnings of the options with which `uv run` takes other packages than usual.
+const UV_CHOICES: [&str; 6] = ["--all-", "--extra", "--group", "--no-group", "--only-", "--with"];
+
 const SCRIPT_EXTENSIONS: [&str; 9] = ["R", "bash", "jl", "nf", "pl", "py", "rb", "sh", "smk"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +38,8 @@ pub(super) struct Needs {
     pub(super) tools: BTreeSet<&'static str>,
     /// Whether the command has `uv run` for the project in the current directory.
     pub(super) runs_uv_project: bool,
+    /// Whether it has an option such as `--extra`, so that `.venv` does not show its packages.
+    pub(super) chooses_uv_packages: bool,
     /// The number of words of `micromamba run -n NAME`, which the job leaves out.
     pub(super) launcher_words: usize,
 }
@@ -48,6 +53,8 @@ struct Findings {
     has_script: bool,
     /// Whether `uv run` has no project, and so takes an existing venv.
     runs_uv_in_venv: bool,
+    /// Words such as `conda run`, which would look for an environment on the node.
+    conda_switch: Option<String>,
     needs: Needs,
 }
 
@@ -59,7 +66,15 @@ impl Needs {
         }
         let mut found = Findings::default();
         found.add_command(shell, &words);
-        let Findings { programs, has_script, runs_uv_in_venv, mut needs } = found;
+        let Findings { programs, has_script, runs_uv_in_venv, conda_switch, mut needs } = found;
+        if let Some(words) = conda_switch {
+            return Err(Failure::usage(format!(
+                "here, `{words}` would take an environment of the node, and not yours"
+            ))
+            .with_hint(format!(
+                "activate your environment first and leave out `{words}`, or add --node-software if the nodes have it"
+            )));
+        }
         let of_variables = ["VIRTUAL_ENV", "CONDA_PREFIX"].into_iter().filter_map(|name| shell.path_in(name));
         let mut active = of_variables.filter(|prefix| is_environment(prefix) && !is_conda_base(prefix));
         let started: Vec<_> = programs.iter().filter(|(_, prefix, starts)| *starts && !is_conda_base(prefix)).collect();
@@ -134,11 +149,18 @@ impl Findings {
                 self.has_script = true;
                 continue;
             }
+            if ["conda", "mamba", "micromamba", "$CONDA_EXE", "$MAMBA_EXE"].contains(&name)
+                && let Some(verb) = rest.iter().find(|word| ["run", "activate"].contains(word))
+            {
+                self.conda_switch = Some(format!("{name} {verb}"));
+            }
             if let Some(tool) = ["uv", "uvx", "pixi"].into_iter().find(|tool| *tool == name) {
                 self.needs.tools.insert(if tool == "uvx" { "uv" } else { tool });
                 if tool == "uv" && rest.contains(&"run") {
                     let has_project = shell.dir.join("pyproject.toml").exists() && !rest.contains(&"--no-project");
                     self.needs.runs_uv_project |= has_project;
+                    let chooses = |word: &&str| UV_CHOICES.iter().any(|option| word.starts_with(option));
+                    self.needs.chooses_uv_packages |= rest.iter().any(chooses);
                     self.runs_uv_in_venv |= !has_project || rest.contains(&"--active");
                 }
                 if tool == "uvx" || rest.contains(&"run") {

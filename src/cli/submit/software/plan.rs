@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use flockwork_model::spec::software::{Environment, Manifest, PythonPackage, TOOLS_DIR};
+use flockwork_model::spec::software::{
+    EDITS_DIR, Edits, Environment, Fingerprint, Manifest, PythonPackage, RecordedFile, TOOLS_DIR,
+};
 use flockwork_model::spec::suggests_credential;
 use reqwest::Url;
 
 use super::conda::{Conda, name_in_pixi_project, own_variables};
+use super::edits::EditFinder;
 use super::indexes::{Indexes, read_lock};
 use super::needs::{Needs, is_conda_base};
 use super::python::{Distribution, Origin, site_packages};
@@ -61,6 +64,10 @@ impl Plan {
         }
         if needs.runs_uv_project {
             refuse_outer_sources(&shell.dir)?;
+        }
+        if job.has_gpus && needs.runs_uv_project && !needs.chooses_uv_packages {
+            let venv = shell.dir.join(shell.path_in("UV_PROJECT_ENVIRONMENT").unwrap_or_else(|| ".venv".into()));
+            refuse_without_gpu_support(&Distribution::all_in(&site_packages(&venv).unwrap_or_default().0))?;
         }
         if needs.runs_uv_project || needs.tools.contains("uv") && needs.prefix.is_none() {
             plan.host_with_login = indexes.of_uv().find_map(|url| indexes.host_with_login(url));
@@ -118,7 +125,7 @@ impl Plan {
             self.description = Some(format!("the job runs in your pixi environment {name}"));
             return Ok(());
         }
-        packages.retain(|package| !OWN_PACKAGES.contains(&package.name.as_str()));
+        let own: Vec<_> = packages.extract_if(.., |package| OWN_PACKAGES.contains(&package.name.as_str())).collect();
         let settings = text_of(&prefix.join("pyvenv.cfg"));
         let is_venv = prefix.join("pyvenv.cfg").exists();
         let is_named = needs.names_path || !needs.programs.is_empty();
@@ -132,6 +139,7 @@ impl Plan {
             ..Environment::default()
         };
         let tool_dirs = [prefix.join("bin"), field_of(&settings, "home").unwrap_or("/usr/bin").into()];
+        let mut finder = EditFinder::new(prefix, &site);
         let mut stamped = vec![prefix.join("pyvenv.cfg")];
         stamped.extend(packages.iter().map(|package| package.info.join("RECORD")));
         if is_venv {
@@ -143,19 +151,24 @@ impl Plan {
                 self.obstacle = Some(refusal(message, "create it without --system-site-packages"));
             }
         } else {
-            let conda = Conda::read(prefix);
+            let conda = Conda::read(shell, prefix);
+            finder.add_conda(&conda);
             packages.retain(|package| !conda.owns(package));
             self.require_tool(shell, "micromamba", &tool_dirs);
             self.add_conda(&conda, prefix, job, &mut environment);
-            stamped.extend(conda.records);
+            stamped.extend(conda.records.into_keys());
         }
         if is_venv || !packages.is_empty() {
             self.require_tool(shell, "uv", &tool_dirs);
         }
+        for package in &own {
+            finder.add_python(package, &RecordedFile::all_in(&package.text("RECORD")), false)?;
+        }
         for package in &packages {
             let project = Some(shell.dir.as_path()).filter(|_| job.has_project);
-            self.add_package(package, prefix, project, indexes, &mut environment)?;
+            self.add_package(package, prefix, project, indexes, &mut environment, &mut finder)?;
         }
+        environment.packages.edits = finder.finish()?;
         for file in stamped {
             if let (Ok(name), Ok(found)) = (file.strip_prefix(prefix), file.metadata()) {
                 environment.modified_unix_s.insert(name.to_string_lossy().into_owned(), found.mtime());
@@ -169,6 +182,11 @@ impl Plan {
         let shown = prefix.strip_prefix(&shell.dir).unwrap_or(prefix).display();
         let mut description =
             format!("the job gets your environment {shown} ({count} package{})", if count == 1 { "" } else { "s" });
+        if let Some(edits) = &environment.packages.edits {
+            self.add_edits(edits, prefix);
+            let count = edits.files.len();
+            description += &format!(" with {count} changed file{}", if count == 1 { "" } else { "s" });
+        }
         if is_conda_base(prefix) && !needs.names_path && !needs.programs.is_empty() {
             environment.unless_programs = needs.programs.iter().cloned().collect();
             description += &format!(" on nodes that lack {}", environment.unless_programs.join(" or "));
@@ -202,17 +220,32 @@ impl Plan {
             }
         }
         for script in conda.own_scripts(prefix) {
-            let text = text_of(&script);
-            let mut assignments = text.split_whitespace().filter_map(|word| word.split_once('='));
-            if let Some((name, _)) = assignments.find(|(name, value)| is_credential(name, value)) {
-                let message = format!("{} sets {name}, which may be a credential and so is not sent", script.display());
-                self.obstacle = Some(refusal(message, &format!("remove it there, and add `--secret {name}`")));
+            if self.withholds(&script) {
                 continue;
             }
             let name = format!("activate/{}", name_of(&script));
             environment.activation_scripts.push(name.clone());
             self.files.insert(name, script);
         }
+    }
+
+    fn add_edits(&mut self, edits: &Edits, prefix: &Path) {
+        for (path, hash) in &edits.files {
+            let is_setting = path.split('/').any(|part| part == "etc");
+            if hash.is_some() && !(is_setting && self.withholds(&prefix.join(path))) {
+                self.files.insert(format!("{EDITS_DIR}/{path}"), prefix.join(path));
+            }
+        }
+    }
+
+    /// Whether a file with settings must stay here. That is an obstacle.
+    fn withholds(&mut self, file: &Path) -> bool {
+        let text = text_of(file);
+        let mut assignments = text.split_whitespace().filter_map(|word| word.split_once('='));
+        let Some((name, _)) = assignments.find(|(name, value)| is_credential(name, value)) else { return false };
+        let message = format!("{} sets {name}, which may be a credential and so is not sent", file.display());
+        self.obstacle = Some(refusal(message, &format!("remove it there, and add `--secret {name}`")));
+        true
     }
 
     /// `project` is the directory that the job gets.
@@ -223,9 +256,17 @@ impl Plan {
         project: Option<&Path>,
         indexes: &Indexes,
         environment: &mut Environment,
+        finder: &mut EditFinder<'_>,
     ) -> Result<(), Failure> {
         let Distribution { name, version, info } = package;
         let origin = package.origin();
+        let record = package.text("RECORD");
+        let files = RecordedFile::all_in(&record);
+        let fingerprint = Fingerprint::of(&files, &package.text("WHEEL"));
+        // A node could not tell a package that has only scripts from its namesake.
+        let is_comparable = fingerprint.is_some() || files.is_empty();
+        let sources = indexes.of_package(package).filter(|_| origin == Origin::Index && is_comparable);
+        finder.add_python(package, &files, sources.is_some())?;
         if !info.join("RECORD").exists() || matches!(&origin, Origin::Editable(dir) if !dir.is_dir()) {
             let message =
                 format!("the nodes cannot install {name}, because {} does not lead to its files", info.display());
@@ -242,13 +283,12 @@ impl Plan {
                     self.projects.insert(format!("editables/{name}"), dir);
                 }
             }
-        } else if let Some(indexes) = indexes.of_package(package).filter(|_| origin == Origin::Index) {
-            let record = package.distinctive_lines();
+        } else if let Some(indexes) = sources {
             environment.packages.pypi.push(PythonPackage {
                 name: name.clone(),
                 version: version.clone(),
                 indexes,
-                record,
+                fingerprint,
             });
         } else {
             let packed = cache_dir_for(&info.with_file_name(name)).and_then(|cache| package.wheel(prefix, &cache));

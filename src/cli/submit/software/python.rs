@@ -5,15 +5,13 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_model::spec::software::normalized;
 use reqwest::Url;
 use serde_json::Value;
 use zip::ZipWriter;
 use zip::write::SimpleFileOptions;
 
 use super::shell::{entries_of, field_of, name_of, text_of};
-
-/// A node compares the hashes of so many files of a package.
-const MAX_COMPARED_FILES: usize = 24;
 
 /// The files in `*.dist-info` that an installer writes. `direct_url.json` may have a password.
 const OF_INSTALLER: [&str; 6] =
@@ -35,11 +33,6 @@ pub(super) enum Origin {
     /// Git, a URL or a path.
     Direct,
     Editable(PathBuf),
-}
-
-/// Returns the spelling by which indexes compare names.
-pub(super) fn normalized(name: &str) -> String {
-    name.to_lowercase().split(['-', '_', '.']).filter(|part| !part.is_empty()).collect::<Vec<_>>().join("-")
 }
 
 /// Returns the directory `lib/python3.X/site-packages`, and the version as uv names it.
@@ -76,24 +69,6 @@ impl Distribution {
             Some(dir) if direct["dir_info"]["editable"] == true => Origin::Editable(dir),
             Some(_) | None => Origin::Direct,
         }
-    }
-
-    /// Returns the lines of `RECORD` by which a node tells this package from another one with its name and version.
-    ///
-    /// These are its outermost modules. Those that a build generates can differ between the wheels of one release.
-    pub(super) fn distinctive_lines(&self) -> Vec<String> {
-        let record = self.text("RECORD");
-        let is_distinctive = |line: &&str| {
-            let Some((path, _)) = line.split_once(".py,sha256=") else { return false };
-            let is_generated = ["config", "version", "build"].iter().any(|word| path.contains(word));
-            !is_generated && !path.starts_with(['.', '"']) && !line.ends_with(",0")
-        };
-        let mut lines: Vec<&str> = record.lines().filter(is_distinctive).collect();
-        if lines.is_empty() {
-            lines.extend(record.lines().filter(|line| line.contains(".dist-info/METADATA,sha256=")));
-        }
-        lines.sort_by_cached_key(|line| (line.split(',').next().map(|path| path.matches('/').count()), *line));
-        lines.into_iter().take(MAX_COMPARED_FILES).map(str::to_owned).collect()
     }
 
     /// Whether this is PyTorch or JAX, and can use a GPU. `all` are the packages beside it.
@@ -161,6 +136,14 @@ impl Distribution {
     }
 }
 
+pub(super) fn sha256(bytes: &[u8]) -> Vec<u8> {
+    aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes).as_ref().to_vec()
+}
+
+pub(super) fn as_in_record(sha256: &[u8]) -> String {
+    format!("sha256={}", data_encoding::BASE64URL_NOPAD.encode(sha256))
+}
+
 fn write_wheel(wheel: &mut fs::File, stem: &str, files: &[(String, PathBuf)], prefix: &Path) -> io::Result<()> {
     let mut zip = ZipWriter::new(BufWriter::new(wheel));
     let mut record = csv::Writer::from_writer(Vec::new());
@@ -174,8 +157,7 @@ fn write_wheel(wheel: &mut fs::File, stem: &str, files: &[(String, PathBuf)], pr
         }
         zip.start_file(name, SimpleFileOptions::default().unix_permissions(file.metadata()?.mode()))?;
         zip.write_all(&bytes)?;
-        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &bytes);
-        let hash = format!("sha256={}", data_encoding::BASE64URL_NOPAD.encode(digest.as_ref()));
+        let hash = as_in_record(&sha256(&bytes));
         record.write_record([name, &hash, &bytes.len().to_string()])?;
     }
     let record_name = format!("{stem}.dist-info/RECORD");

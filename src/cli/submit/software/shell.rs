@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use crate::submit::input_files::cache_dir_for;
 
 #[derive(Debug)]
 pub(super) struct Shell {
     /// The real path of the current directory.
     pub(super) dir: PathBuf,
     pub(super) variables: BTreeMap<String, String>,
+    /// Returns a directory that keeps what is derived from a path for the next command.
+    pub(super) cache_dir_for: fn(&Path) -> io::Result<PathBuf>,
 }
 
 impl Shell {
@@ -18,7 +23,7 @@ impl Shell {
         let in_text =
             std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let variables = in_text.filter(|(_, value)| !value.is_empty()).collect();
-        Self { dir: std::env::current_dir().unwrap_or_default(), variables }
+        Self { dir: std::env::current_dir().unwrap_or_default(), variables, cache_dir_for }
     }
 
     pub(super) fn path_in(&self, variable: &str) -> Option<PathBuf> {
@@ -35,12 +40,10 @@ impl Shell {
 
     /// Returns the executable file that a word of a command stands for. Links stay, because that of `python` leaves its venv.
     pub(super) fn find_program(&self, word: &str) -> Option<PathBuf> {
-        let is_executable =
-            |path: &PathBuf| path.metadata().is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
         if word.contains('/') {
-            return Some(self.dir.join(word)).filter(is_executable);
+            return Some(self.dir.join(word)).filter(|file| is_executable(file));
         }
-        self.search_path().map(|dir| dir.join(word)).find(is_executable)
+        self.search_path().map(|dir| dir.join(word)).find(|file| is_executable(file))
     }
 
     /// Returns the binary of a tool, from `PATH`, from `other_dirs`, or from where its installers put it.
@@ -57,6 +60,14 @@ impl Shell {
         };
         dirs.map(|dir| dir.join(name)).chain(named).filter_map(|file| file.canonicalize().ok()).find(is_real)
     }
+}
+
+pub(super) fn is_executable(file: &Path) -> bool {
+    file.metadata().is_ok_and(|found| found.is_file() && found.mode() & 0o111 != 0)
+}
+
+pub(super) fn modified(file: &Path) -> Option<SystemTime> {
+    file.metadata().and_then(|found| found.modified()).ok()
 }
 
 /// Returns the first bytes of a file, or none if it cannot be read.

@@ -4,13 +4,15 @@ use std::fs;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
 
 use flockwork_model::spec::software::Environment;
 
 use super::needs::Needs;
 use super::plan::{JobTraits, Plan};
-use super::python::Distribution;
+use super::python::{Distribution, as_in_record, sha256};
 use super::shell::Shell;
+use super::without_index_logins;
 use crate::output::error::Failure;
 
 const SITE: &str = "project/.venv/lib/python3.11/site-packages";
@@ -24,7 +26,8 @@ struct Laptop {
 impl Laptop {
     fn new() -> Self {
         let home = tempfile::tempdir().unwrap();
-        let shell = Shell { dir: home.path().canonicalize().unwrap().join("project"), variables: Default::default() };
+        let dir = home.path().canonicalize().unwrap().join("project");
+        let shell = Shell { dir, variables: Default::default(), cache_dir_for: |path| Ok(path.to_owned()) };
         let mut laptop = Self { home, shell };
         for program in ["tools/uv", "tools/micromamba", "tools/pixi", "tools/gzip", "project/.venv/bin/python"] {
             laptop.write(program, "\x7fELF");
@@ -55,8 +58,23 @@ impl Laptop {
         fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
+    /// Writes a file some time after the installation.
+    fn edit(&self, name: &str, content: &str) {
+        self.write(name, content);
+        fs::File::open(self.path(name)).unwrap().set_modified(SystemTime::now() + Duration::from_secs(5)).unwrap();
+    }
+
+    /// Returns the paths of the changed files. Deleted ones begin with a minus.
+    fn edits(&self, line: &str) -> Vec<String> {
+        let files = self.environment(line).packages.edits.unwrap_or_default().files.into_iter();
+        let short = |path: String| path.replace("lib/python3.11/site-packages/", "");
+        files.map(|(path, hash)| if hash.is_some() { short(path) } else { format!("-{}", short(path)) }).collect()
+    }
+
     fn install(&self, site: &str, release: &str, files: &[(&str, &str)]) {
-        for (name, content) in [("RECORD", "a/__init__.py,sha256=x,1\n"), ("INSTALLER", "pip")].iter().chain(files) {
+        self.write(&format!("{site}/a/__init__.py"), "1");
+        let record = format!("a/__init__.py,{},1\n", as_in_record(&sha256(b"1")));
+        for (name, content) in [("RECORD", record.as_str()), ("INSTALLER", "pip")].iter().chain(files) {
             self.write(&format!("{site}/{release}.dist-info/{name}"), content);
         }
     }
@@ -145,7 +163,8 @@ fn venv_lists_its_packages_and_editables_without_flockwork() {
     assert_eq!(plan.files["bin/uv"], laptop.path("tools/uv"));
     let Environment { packages, editables, .. } = plan.manifest.environment.unwrap();
     let [six] = packages.pypi.as_slice() else { panic!("{packages:?}") };
-    assert_eq!([&six.name, &six.version, &six.record[0]], ["six", "1.17.0", "a/__init__.py,sha256=x,1"]);
+    assert_eq!([&six.name, &six.version], ["six", "1.17.0"]);
+    assert!(six.fingerprint.is_some() && packages.edits.is_none(), "{packages:?}");
     assert_eq!((packages.python.as_deref(), editables), (Some("3.11"), vec![".".to_owned()]));
 }
 
@@ -281,4 +300,81 @@ fn gpus_need_a_framework_that_can_use_them() {
     assert!(laptop.plan_with("python", true).is_err());
     laptop.install(SITE, "jax_cuda12_plugin-0.5", &[]);
     assert!(laptop.plan_with("python", true).is_ok());
+}
+
+#[test]
+fn uv_run_with_gpus_is_judged_by_the_venv_of_its_project() {
+    let laptop = Laptop::new();
+    laptop.write("project/pyproject.toml", "");
+    laptop.install(SITE, "torch-2.5.1+cpu", &[]);
+    laptop.write(&format!("{SITE}/torch/version.py"), "cuda = None\n");
+    assert!(laptop.plan_with("uv run train.py", true).unwrap_err().message.contains("only the CPU"));
+    assert!(laptop.plan_with("uv run --extra cu124 train.py", true).is_ok());
+}
+
+#[test]
+fn edited_added_and_deleted_files_travel_but_touched_ones_do_not() {
+    let laptop = Laptop::new();
+    let module = format!("{SITE}/a/__init__.py");
+    laptop.install(SITE, "flockrun-1", &[("RECORD", "flockrun.pth,sha256=x,1")]);
+    for name in ["flockrun.pth", "_virtualenv.pth", "a/__init__.py"] {
+        laptop.edit(&format!("{SITE}/{name}"), "1");
+    }
+    assert!(laptop.edits("python").is_empty());
+    laptop.edit(&module, "2");
+    laptop.write(&format!("{SITE}/own.pth"), "import a");
+    assert_eq!(laptop.edits("python"), ["a/__init__.py", "own.pth"]);
+    let plan = laptop.plan("python");
+    assert_eq!(plan.files["edits/lib/python3.11/site-packages/a/__init__.py"], laptop.path(&module));
+    assert!(plan.description.unwrap().ends_with("with 2 changed files"));
+    fs::remove_file(laptop.path(&module)).unwrap();
+    assert_eq!(laptop.edits("python"), ["-a/__init__.py", "own.pth"]);
+}
+
+#[test]
+fn edited_files_of_conda_travel_unless_pip_wrote_them_or_they_have_a_password() {
+    let laptop = Laptop::new();
+    let bio = "micromamba/envs/bio";
+    let line = "conda run -n bio tool";
+    let hash = data_encoding::HEXLOWER.encode(&sha256(b"old"));
+    let record = serde_json::json!({"url": "https://conda.test/tool.conda", "paths_data": {"paths": [{"sha256": hash}]},
+        "files": ["bin/tool", "etc/tool", "lib/python3.11/site-packages/a/__init__.py"]});
+    laptop.write(&format!("{bio}/conda-meta/tool.json"), &record.to_string());
+    laptop.install(&format!("{bio}/lib/python3.11/site-packages"), "a-2", &[]);
+    for (name, content) in
+        [("bin/tool", "old"), ("etc/tool", "old"), ("lib/python3.11/site-packages/a/__init__.py", "1")]
+    {
+        laptop.edit(&format!("{bio}/{name}"), content);
+    }
+    assert!(laptop.edits(line).is_empty());
+    laptop.edit(&format!("{bio}/bin/tool"), "new");
+    assert_eq!(laptop.edits(line), ["bin/tool"]);
+    laptop.edit(&format!("{bio}/etc/tool"), "DB_PASSWORD=pw");
+    let plan = laptop.plan(line);
+    assert!(plan.obstacle.is_some() && !plan.files.contains_key("edits/etc/tool"));
+    laptop.edit(&format!("{bio}/conda-meta/tool.json"), r#"{"url": "https://conda.test/tool-2.conda"}"#);
+    assert_eq!(laptop.environment(line).packages.conda, ["https://conda.test/tool-2.conda"], "the summary is renewed");
+}
+
+#[test]
+fn conda_never_chooses_an_environment_on_the_node() {
+    let laptop = Laptop::new();
+    laptop.add_conda("micromamba/envs/bio");
+    for line in [
+        "sh -c 'micromamba run -n bio python {}'",
+        "bash -c 'conda activate bio && jq'",
+        "time /opt/bin/mamba run -n bio jq",
+        "conda run -n missing jq",
+    ] {
+        assert!(laptop.needs(line).unwrap_err().message.contains("an environment of the node"), "{line}");
+    }
+    assert!(laptop.needs("conda list").is_ok());
+}
+
+#[test]
+fn inherited_index_stays_without_its_login() {
+    let clean = without_index_logins("UV_INDEX", "lab=https://ana:pw@lab.test/simple /wheels");
+    assert_eq!(clean.as_deref(), Some("lab=https://lab.test/simple /wheels"));
+    assert_eq!(without_index_logins("UV_INDEX_LAB_PASSWORD", "pw"), None);
+    assert_eq!(without_index_logins("REMOTE", "ssh://git@host").as_deref(), Some("ssh://git@host"));
 }

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `software.json` | the [`Manifest`]; the only required file |
 //! | `bin/NAME` | executable tools under their real names: `uv`, `uvx`, `pixi`, `micromamba` |
+//! | `edits/PATH` | the files that [`Edits`] names |
 //! | any other | the files that the [`Environment`] names |
 
 use std::collections::BTreeMap;
@@ -22,6 +23,9 @@ pub const MANIFEST_FILE: &str = "software.json";
 
 /// The directory with the tools, in the stored directory. It comes first in the job's `PATH`.
 pub const TOOLS_DIR: &str = "bin";
+
+/// The directory with the files of [`Edits`], in the stored directory.
+pub const EDITS_DIR: &str = "edits";
 
 /// If a job has the secret of this name, its value is the text of a `.netrc` file, which the build and the job get as `NETRC`.
 pub const NETRC_SECRET: &str = "INDEX_NETRC";
@@ -96,19 +100,110 @@ pub struct Packages {
     pub pypi: Vec<PythonPackage>,
     /// Wheels, by their paths in the stored directory. A path must change with the content, as in `wheels/HASH/NAME.whl`.
     pub wheels: Vec<String>,
+    pub edits: Option<Edits>,
+}
+
+/// The files that the user has changed, added or deleted by hand. The node does the same after it has installed the packages.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Edits {
+    /// The path of the user's environment. In text files, the node puts that of its copy in its place.
+    pub prefix: String,
+    /// A hash of each file, by its path in the environment and in [`EDITS_DIR`]. A deleted file has none.
+    pub files: BTreeMap<String, Option<String>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PythonPackage {
+    /// It is [`normalized`].
     pub name: String,
     pub version: String,
     /// The URLs of the only indexes that the node may ask. The first one that knows the name counts. If the list is empty, the
     /// node asks PyPI, or the mirror that its own variables name.
     pub indexes: Vec<String>,
-    /// Lines of the user's `RECORD`, as `PATH,sha256=HASH,SIZE`. The build fails unless its own `RECORD` has them too. So a
-    /// client that cannot tell which index has served a package still gets no other package of that name.
-    pub record: Vec<String>,
+    /// The build fails unless its package fits this. So a client that cannot tell which index has served a package still gets
+    /// no other package of that name.
+    pub fingerprint: Option<Fingerprint>,
+}
+
+/// Returns the spelling by which indexes compare the names of Python packages.
+pub fn normalized(name: &str) -> String {
+    name.to_lowercase().split(['-', '_', '.']).filter(|part| !part.is_empty()).collect::<Vec<_>>().join("-")
+}
+
+/// A line of `*.dist-info/RECORD`.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RecordedFile<'a> {
+    /// Relative to `site-packages`.
+    pub path: &'a str,
+    /// As in `sha256=BASE64`.
+    pub hash: &'a str,
+    pub size: Option<u64>,
+}
+
+impl<'a> RecordedFile<'a> {
+    /// Leaves out bytecode and metadata, which depend on the installer.
+    pub fn all_in(record: &'a str) -> Vec<Self> {
+        let read = |line: &'a str| {
+            let (rest, size) = line.rsplit_once(',')?;
+            let (path, hash) = rest.rsplit_once(',')?;
+            let path = path.trim_matches('"');
+            let is_own = !path.ends_with(".pyc") && !path.split('/').next()?.ends_with(".dist-info");
+            is_own.then(|| Self { path, hash: hash.trim_end_matches('='), size: size.parse().ok() })
+        };
+        record.lines().filter_map(read).collect()
+    }
+}
+
+/// Tells an installed Python package from another one with its name and version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Fingerprint {
+    /// The platform tags and the build number of its wheel.
+    tags: Vec<String>,
+    /// A hash of its files in `site-packages`. Installers rewrite the scripts outside of it.
+    files: String,
+    /// A hash of those Python modules that all wheels of a release share. A heuristic leaves out the generated ones.
+    modules: String,
+}
+
+impl Fingerprint {
+    /// `wheel` is the text of `*.dist-info/WHEEL`. Returns `None` if the package has no files to compare.
+    pub fn of(recorded: &[RecordedFile<'_>], wheel: &str) -> Option<Self> {
+        let mut own = Vec::from_iter(recorded.iter().filter(|file| !file.path.starts_with("../")));
+        own.sort();
+        let mut files = blake3::Hasher::new();
+        let mut modules = blake3::Hasher::new();
+        for RecordedFile { path, hash, size } in own {
+            let name = path.rsplit('/').next().unwrap_or_default();
+            // Even without a compiler, two builds of one source archive can differ in these.
+            let depends_on_build =
+                name.ends_with(".pyi") || matches!(name, "py.typed" | "_version.py" | "version.py" | "__version__.py");
+            if hash.is_empty() || depends_on_build {
+                continue;
+            }
+            files.update(path.as_bytes()).update(hash.as_bytes());
+            let is_generated = || ["buil", "config", "distributor", "version"].iter().any(|word| name.contains(word));
+            if name.ends_with(".py") && *size != Some(0) && !is_generated() {
+                modules.update(path.as_bytes()).update(hash.as_bytes());
+            }
+        }
+        let tags = wheel.lines().filter_map(|line| line.strip_prefix("Tag:").or(line.strip_prefix("Build:")));
+        let tags = tags.map(|tag| tag.trim().to_owned()).collect();
+        let hex = |hasher: &blake3::Hasher| hasher.finalize().to_hex()[..32].to_owned();
+        (files.count() > 0).then(|| Self { tags, files: hex(&files), modules: hex(&modules) })
+    }
+
+    /// Whether both are the same release. Its binaries differ between platforms, and if each machine compiles them.
+    pub fn fits(&self, other: &Self) -> bool {
+        let is_compiled_locally = self.tags.iter().any(|tag| tag.contains("-linux_"));
+        if self.tags == other.tags && !is_compiled_locally {
+            self.files == other.files
+        } else {
+            self.modules == other.modules
+        }
+    }
 }
 
 impl Spec {
@@ -149,6 +244,27 @@ mod tests {
         assert_eq!(spec(json!({"require": {"arch": "aarch64"}})).validate().unwrap_err().field, "require");
         assert_eq!(spec(json!({"driver": "container", "image": "debian"})).validate().unwrap_err().field, "software");
         assert_eq!(crate::features::required_level(&spec(json!({}))), SOFTWARE_LEVEL);
+    }
+
+    #[test]
+    fn fingerprint_ignores_the_installer_and_the_platform_but_no_module() {
+        let of = |record: &str, tag: &str| {
+            Fingerprint::of(&RecordedFile::all_in(record), &format!("Tag: cp311-cp311-{tag}_x86_64")).unwrap()
+        };
+        let uv =
+            "a/b/c.py,sha256=c,1\na/__config__.py,sha256=built,1\na/d.so,sha256=built,1\n../../../bin/a,sha256=uv,1\n";
+        let pip = "a/d.so,sha256=built,1\r\n\"a/b/c.py\",sha256=c,1\r\na/__config__.py,sha256=built,1\r\n\
+                   a/__pycache__/c.pyc,,\r\na-1.dist-info/INSTALLER,sha256=pip,4\r\n../../../bin/a,sha256=pip,2\r\n";
+        let rebuilt = uv.replace("built", "other");
+        let fork = uv.replace("=c", "=fork");
+        assert!(of(pip, "manylinux1").fits(&of(uv, "manylinux1")));
+        assert!(!of(pip, "manylinux1").fits(&of(&rebuilt, "manylinux1")));
+        for (here, there) in [("manylinux1", "manylinux2014"), ("linux", "linux"), ("linux", "manylinux1")] {
+            assert!(
+                of(pip, here).fits(&of(&rebuilt, there)) && !of(pip, here).fits(&of(&fork, there)),
+                "{here} {there}"
+            );
+        }
     }
 
     #[test]
