@@ -75,10 +75,9 @@ def test_cache_sees_an_installation(tmp_path: Path, monkeypatch) -> None:
 
 
 @is_root
-def test_node_that_lacks_the_directory_takes_part(tmp_path: Path, monkeypatch) -> None:
+def test_node_that_lacks_the_directory_takes_part(node: Node, tmp_path: Path, monkeypatch) -> None:  # noqa: F811
     (work := tmp_path / "work").mkdir()
     (work / "model.py").write_text("import os\ndef where(): return os.environ['FLOCKWORK_NODE'], os.getcwd()")
-    fw = [find_program(), "--addr", os.environ["FLOCKWORK_ADDR"]]
     seed = flockrun.Client().nodes()[0]["addresses"]["cluster"]
     hide = ["unshare", "-m", "sh", "-c", 'mount -t tmpfs none "$0" && exec "$@"', work]
     options = f"node --name bare --cluster local --data-dir data --listen 127.0.0.1:0 --http 127.0.0.1:0 --seed {seed}"
@@ -90,12 +89,12 @@ def work(_):
     while len(list(pathlib.Path("{tmp_path}").glob("on-*"))) < 2: time.sleep(0.02)
     return model.where()[0], model.where()[1] == "{work}"
 print(sorted(set(flockrun.Executor().map(work, range(6)))))"""
-    with subprocess.Popen([*hide, fw[0], *options.split()], stderr=subprocess.DEVNULL) as bare:
+    with subprocess.Popen([*hide, find_program(), *options.split()], env=node.environment) as bare:
         try:
-            await_that(lambda: re.search("bare .*serving", subprocess.check_output([*fw, "nodes"], text=True)))
+            await_that(lambda: re.search("bare .*serving", node.command("nodes")))
             monkeypatch.chdir(work)
             assert run_script(script) == "[('bare', False), ('node-1', True)]\n"
-            subprocess.run([*fw, "drain", "bare"], check=True)
+            assert re.search(r"succeeded +(\d+)/\1 jobs.* work", node.command("ps"))
         finally:
             bare.terminate()
 
