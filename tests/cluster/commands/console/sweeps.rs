@@ -124,7 +124,7 @@ async fn all_views_agree_on_a_repaired_sweep_and_its_table_marks_the_code() {
 
         let folder = viewer.home.path();
         browser.call("Page.setDownloadBehavior", json!({"behavior": "allow", "downloadPath": folder})).await;
-        click(&mut browser, "#save:enabled").await;
+        press(&mut browser, "Save all as CSV").await;
         let saved = downloaded(&folder.join(format!("results-{}.csv", &sweep[..8]))).await;
         assert_eq!(saved.trim_end(), viewer.run(&["results", &sweep]).await);
     }
