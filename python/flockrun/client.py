@@ -363,6 +363,9 @@ class AsyncClient:
         headers = {} if spec.get("key") else _random_key()  # a job has only one key
         if spec.get("name"):
             headers["Flockwork-Os-User"] = system.os_user()
+        with suppress(OSError):  # the directory may be gone
+            directory = os.path.abspath(project or ".").encode(errors="replace").decode()
+            headers["Flockwork-Submitted-From"] = dumps({"directory": directory})
         body = _body(command, spec)
         origin = body.pop("cwd_origin", None)
         if origin is None and "cwd" in body and "cwd" not in spec:
