@@ -38,7 +38,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-from . import local_modules, pickles
+from . import local_modules, lookups, pickles
 from .background import event_loop, in_thread, run
 from .call_output import CallOutput
 from .call_text import call_text
@@ -105,6 +105,8 @@ class Bundle:
     calls: list[Call]
     submit: asyncio.Task[AsyncJob] | None = None
     is_interrupted: bool = False
+    # The current directory at the time of the submit.
+    directory: str = ""
 
 
 class RemoteTraceback(Exception):
@@ -450,6 +452,7 @@ class Executor(StandardExecutor):
         calls = [call.pickled for call in bundle.calls]
         await launcher.store_inputs(first.setup.reloads, bundle.calls[-1].submitted_at)
         command, spec = await launcher.prepare(first.name, calls, 2 * self._job_seconds, first.setup, edits)
+        bundle.directory = "" if launcher.project else os.getcwd()
         cached = await self._earlier_jobs.cached(spec)
         if bundle.is_interrupted:
             return None
@@ -529,11 +532,16 @@ class Executor(StandardExecutor):
             self._warn_of_globals(journal.ignored_globals)
         # If the worker has outlived a kill, the victim was a subprocess of one of its calls.
         has_lost_process = journal.summary is not None and job.attempts[-1].get("cause") == "out_of_memory"
-        for call, (succeeded, pickled) in zip(bundle.calls, journal.outcomes, strict=False):
+        missed = await in_thread(lookups.first_missed, journal.lookups, bundle.directory) if journal.lookups else None
+        if missed:
+            self._launcher.replace_workers_of(job)
+        for index, (call, (succeeded, pickled)) in enumerate(zip(bundle.calls, journal.outcomes, strict=False)):
             if succeeded and (job.incomplete or has_lost_process):
                 _fail(call.future, JobFailed(job))
             elif succeeded and journal.stranded_files:
                 _fail(call.future, _failure_for_files(job, journal.stranded_files))
+            elif missed and index >= missed[0]:
+                _fail(call.future, _failure_for_lookup(job, missed[1], call))
             else:
                 self._settle(call, succeeded, pickled)
         rest = bundle.calls[len(journal.outcomes) :]
@@ -680,6 +688,18 @@ def _failure_for_files(job: AsyncJob, files: list[str]) -> JobFailed:
         f"which lacks the directory of this program: {_fate_of_files(job)}\n"
         "hint: Executor(sync=True) brings such files back",
     )
+    return error
+
+
+def _failure_for_lookup(job: AsyncJob, path: str, call: Call) -> JobFailed:
+    error = JobFailed(job)
+    node = f"node {job.attempts[-1]['node_name']}" if job.attempts else "its node"
+    error.args = (
+        f"a call of job {job.id[:12]} needs `{path}`, but {node} lacks the directory of this program\n"
+        'hint: Executor(project=".") sends the current directory, and Executor(sync=True) also brings back the files '
+        "that calls write; name the files in it by relative paths",
+    )
+    _name_call(error, call)
     return error
 
 

@@ -11,14 +11,17 @@ import io
 import pickle
 import struct
 import time
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from .lookups import Lookup
 
 MAGIC = b"flockrun"
 HEADER = struct.Struct("<BdQ")
 
 
 class Kind(enum.IntEnum):
-    BEGUN = 0  # the first call begins
+    BEGUN = 0  # the first call begins; repeated with the pickled `lookups` of the next outcome, if it has new ones
     RETURNED = 1  # with the pickled value
     RAISED = 2  # with the pickled exception and its traceback
     INITIALIZER_RAISED = 3  # the same
@@ -65,6 +68,8 @@ class Journal:
         self.stranded_files: list[str] = []
         # See `local_modules`.
         self.module_hashes: dict[str, str] | None = None
+        # Each with the index of the first call that it concerns.
+        self.lookups: list[tuple[int, Lookup]] = []
         # When the last record was written, in seconds since the start of the job.
         self.seconds = 0.0
         rest = memoryview(content)[len(MAGIC) :]
@@ -76,6 +81,7 @@ class Journal:
             self.seconds = seconds
             if kind == Kind.BEGUN:
                 self.has_begun = True
+                self.lookups += [(len(self.outcomes), lookup) for lookup in (pickle.loads(record) if record else [])]
             elif kind == Kind.INITIALIZER_RAISED:
                 self.initializer_error = record
             elif kind == Kind.ENDED:

@@ -203,6 +203,13 @@ class Launcher:
         self._nodes_without_python.add(node)
         return node not in spec.get("avoided_nodes", [])
 
+    def replace_workers_of(self, job: AsyncJob) -> None:
+        """Keeps later calls, also of other executors, out of a worker that may remember a wrong answer."""
+        global _PROGRAM
+        owner = job._answer["spec"].get("env", {}).get("FLOCKRUN_EXECUTOR")
+        if "FLOCKWORK_KEEP_WARM" in self._variables and owner == self._variables["FLOCKRUN_EXECUTOR"]:
+            _PROGRAM, self._variables["FLOCKRUN_EXECUTOR"] = uuid.uuid4().hex, uuid.uuid4().hex
+
     @property
     def has_own_workers(self) -> bool:
         """Whether the workers have state that belongs to this executor."""

@@ -84,7 +84,6 @@ class Shipment:
             is_empty = answer["reason"] == "no_environment" and sys.prefix != sys.base_prefix
             self.is_complete = self.software is not None or is_empty
         if self._project is None:
-            _note('flockrun: calls start in an empty directory on nodes that lack yours; project="." sends it\n')
             sent = sources if self.software is None else sent_modules.without_editables(sources)
             self.files[MODULES_FILE] = await self._client.store(sent_modules.zipped(sent))
         self._module_count, self._versions = count, versions

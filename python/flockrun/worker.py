@@ -17,8 +17,8 @@ import pickle
 import sys
 import time
 import traceback
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 from .python_version import PYTHON_VERSION as PYTHON_VERSION
 from .python_version import exit_unless_python_is
@@ -31,6 +31,7 @@ import cloudpickle
 from . import inside, journal, pickles, written_files
 from .journal import Kind
 from .local_modules import ImportedModules
+from .lookups import MAX_LOOKUPS, Watcher
 from .script import Script
 from .warm import Channel, LoadedModules
 from .written_files import SIDE_FILE, WrittenFiles
@@ -48,6 +49,7 @@ STRANDED_EXIT_CODE = 125
 MAX_NAMED_FILES = 10
 
 Work = dict[str, Any]
+R = TypeVar("R")
 
 
 def main(path: str) -> int:
@@ -91,6 +93,7 @@ class Worker:
         # A descriptor, because a call may rename the directory.
         self._directory_of_initializer: int | None = None
         self._written: WrittenFiles | None = None
+        self._watcher: Watcher | None = None
         self._files_of_initializer: set[str] = set()
         self.has_written = False
         self._modules = ImportedModules()
@@ -104,7 +107,7 @@ class Worker:
         try:
             if work["initializer"] is not None and self._calls == 0:
                 before = os.stat(".")
-                succeeded, outcome = run(work["initializer"], files, self._script, keeps_value=False)
+                succeeded, outcome = self._watched(run, work["initializer"], files, self._script, False)
                 if not succeeded:
                     records.add(Kind.INITIALIZER_RAISED, outcome)
                     self.is_used_up = True
@@ -129,16 +132,20 @@ class Worker:
         records.add(Kind.BEGUN)
         started = time.monotonic()
         if self._calls == 0:
-            _import_modules_of(calls[0], self._script)
+            self._watched(_import_modules_of, calls[0], self._script)
         begun, code = time.monotonic(), 0
+        lookups, reported = self._watcher.lookups if self._watcher else [], 0
         for inside.current_call, call in enumerate(calls):
-            succeeded, outcome = run(call, files, self._script)
+            succeeded, outcome = self._watched(run, call, files, self._script)
             if os.getpid() != self._pid:
                 os._exit(0)  # the call has forked, and its child has returned too
+            if new := lookups[reported:]:
+                records.add(Kind.BEGUN, pickle.dumps(new))
+                reported += len(new)
             records.add(Kind.RETURNED if succeeded else Kind.RAISED, outcome)
             code |= not succeeded
             self._calls += 1
-            self.is_used_up = self._calls == work["max_calls"]
+            self.is_used_up = self._calls == work["max_calls"] or reported > MAX_LOOKUPS
             if self.is_used_up or time.monotonic() - begun > work["seconds"] or records.size > MAX_JOURNAL_BYTES:
                 break
         seconds = begun - started, time.monotonic() - begun
@@ -153,6 +160,16 @@ class Worker:
             self.is_used_up = True  # the node gives out the files only after the end of the worker
             return STRANDED_EXIT_CODE
         return code
+
+    def _watched(self, function: Callable[..., R], *args: Any) -> R:
+        """Runs code of the user, whose lookups count unlike those of the worker."""
+        if self._watcher is None:
+            return function(*args)
+        self._watcher.is_active = True
+        try:
+            return function(*args)
+        finally:
+            self._watcher.is_active = False
 
     def _find_files(self, work: Work) -> tuple[list[str], list[str]]:
         """Returns some results that belong into the directory of the caller, and some of the worker's first files."""
@@ -175,9 +192,13 @@ class Worker:
             os.chdir(self._directory_of_initializer)
         if self._calls == 0:
             first = [os.getcwd(), *map(os.path.abspath, work["project_path"] or [])]
-            sent = [path for path in [os.path.join(self.own_directory, MODULES_FILE)] if os.path.exists(path)]
+            modules = os.path.join(self.own_directory, MODULES_FILE)
+            sent = [modules] if os.path.exists(modules) else []
             # The originals come first where the node has them, because their other files lie beside them.
             sys.path[:] = dict.fromkeys([*first, *sys.path, *sent] if is_shared else [*first, *sent, *sys.path])
+            if not is_shared and work["project_path"] is None:
+                has_inputs = not written_files.OWN_NAMES.issuperset(os.listdir(self.own_directory))
+                self._watcher = Watcher(self.own_directory, modules, work["submitter_cwd"], has_inputs)
         if is_shared or work["keeps_files"]:
             self._written = None
             return

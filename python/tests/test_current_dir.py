@@ -51,4 +51,5 @@ def test_nodes_with_another_directory_at_the_path_do_not_use_it(cluster, tmp_pat
     assert client.run(["env", "ls"]).stdout == ""
     assert client.run(["sh", "fit.sh"], cwd=".").stdout == "fit\n"
     with Executor(client) as executor:
-        assert not executor.submit(os.path.exists, "fit.sh").result()
+        with pytest.raises(FlockworkError, match="needs `.*/fit.sh`"):
+            executor.submit(os.path.exists, "fit.sh").result()

@@ -41,7 +41,7 @@ def test_modules_travel_and_cache_sees_their_edits() -> None:
     script = f"""{ELSEWHERE}
 from importlib.util import find_spec
 from model.fit import fit
-work = lambda: (fit(), os.path.exists("main.py"), find_spec("unused"), os.urandom(8).hex())
+work = lambda: (fit(), "model" in os.getcwd(), find_spec("unused"), os.urandom(8).hex())
 print(*flockrun.Executor(cache=True).submit(work).result())"""
 
     def result_with(value: int) -> str:
@@ -63,6 +63,47 @@ print(executor.submit(model.get).result())
 pathlib.Path("model.py").write_text("def get(): return 22")
 print(executor.submit(importlib.reload(model).get).result())"""
     assert run_script(script) == "1\n22\n"
+
+
+@pytest.mark.quick
+def test_call_that_misses_a_file_fails(monkeypatch) -> None:
+    monkeypatch.setenv("FLOCKWORK_NODE_SOFTWARE", "1")
+    for file in map(Path, ["data/a.csv", "model/x.csv", "model/__init__.py"]):
+        file.parent.mkdir(exist_ok=True)
+        file.write_text("import pathlib\nHERE = pathlib.Path(__file__).resolve().parent")
+    script = f"""{ELSEWHERE}
+import functools, glob, importlib.metadata, importlib.resources, inspect, model, shutil, subprocess, tempfile, traceback
+from pathlib import Path
+executor = flockrun.Executor()
+def harmless():
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "data").touch()
+        shutil.copy2(Path(directory, "data"), Path(directory, "copy"))
+    importlib.metadata.entry_points(), inspect.stack(), traceback.format_stack(), subprocess.run(["echo"], stdout=-1)
+    return model.HERE.name, os.path.exists("absent"), (model.HERE / "absent").exists(), glob.glob("absent/*")
+for call in [
+    "glob.glob('data/*.csv')", "glob.glob('*')", "os.listdir()", "list(os.walk('data'))", "os.path.isdir('data')",
+    "list(Path().rglob('*.csv'))", "Path('data/a.csv').exists()", "open('data/a.csv')", "os.access('data', os.R_OK)",
+    "(model.HERE / 'x.csv').exists()", "list(model.HERE.glob('*.csv'))", "(model.HERE.parent / 'data').exists()",
+    "importlib.resources.files('model').joinpath('x.csv').is_file()", "glob.glob('{Path.cwd()}/data/*')",
+    "subprocess.getoutput('cat data/*.csv | wc -l')", "os.system('ls')", "Path('data/a.csv').unlink(missing_ok=True)",
+]:
+    names = dict(glob=glob, os=os, Path=Path, model=model, importlib=importlib, subprocess=subprocess)
+    error = executor.submit(eval, "__import__('importlib.resources') and " + call, names).exception()
+    assert isinstance(error, flockrun.JobFailed) and 'project="."' in str(error), (call, error)
+    assert executor.submit(harmless).result() == ("model", False, False, [])
+cached = lambda: flockrun.Executor(cache=True).submit(os.path.exists, "new")
+assert cached().result() is False
+Path("new").touch()
+print(cached().exception())"""
+    assert re.match("a call of job .* needs `.*/new`", run_script(script))
+
+
+@pytest.mark.quick
+def test_job_remembers_its_directory() -> None:
+    with Executor() as executor:
+        job = executor.submit(os.getenv, "FLOCKWORK_JOB_ID").result()
+    assert flockrun.Client().job(job)._answer["spec"]["submitted_from"] == {"directory": os.getcwd()}
 
 
 @pytest.mark.quick
