@@ -148,10 +148,13 @@ impl<'a> Installer<'a> {
         let python = dir.join("python");
         let mut create = self.micromamba(dir, &python);
         create.args(["--override-channels", "--channel=conda-forge", &format!("python={version}")]);
-        if has_program(&self.runs.variables, "micromamba") && self.runs.run(&goal, &mut create).is_ok() {
-            return venv(&python.join("bin/python"), &[]);
+        if !has_program(&self.runs.variables, "micromamba") {
+            return venv(Path::new(version), &[]);
         }
+        let Err(first) = self.runs.run(&goal, &mut create) else { return venv(&python.join("bin/python"), &[]) };
+        self.runs.show_log();
         venv(Path::new(version), &[])
+            .map_err(|second| io::Error::new(second.kind(), format!("{first}, and uv could not download it")))
     }
 
     fn uv(&self) -> Command {
@@ -213,8 +216,8 @@ fn check_fingerprints(packages: &[PythonPackage], site: &Path) -> io::Result<()>
         let Some(wanted) = fingerprint else { continue };
         if !installed.iter().any(|(own, found)| own == name && wanted.fits(found)) {
             return Err(io::Error::other(format!(
-                "the index gives it another {name} {version} than you have (if yours is from another index, name that in \
-                 PIP_EXTRA_INDEX_URL or UV_INDEX)"
+                "the index gives it another {name} {version} than you have (if yours is from a private index, first name \
+                 that in pip.conf, uv.toml, PIP_EXTRA_INDEX_URL or UV_INDEX)"
             )));
         }
     }

@@ -97,7 +97,7 @@ impl Setup {
 
     fn prepare(&mut self, order: &Order) -> io::Result<()> {
         let manifest = fs::read(self.stored.join(MANIFEST_FILE)).and_then(|json| Ok(serde_json::from_slice(&json)?));
-        let manifest: Manifest = manifest.map_err(|error| io::Error::other(format!("{MANIFEST_FILE}: {error}")))?;
+        let mut manifest: Manifest = manifest.map_err(|error| io::Error::other(format!("{MANIFEST_FILE}: {error}")))?;
         // `flockwork exec` and `mpirun` start further commands, even while the first process prepares.
         let lock = File::options().read(true).append(true).create(true).open(self.exchange.join("setup-lock"))?;
         let lock = LockedFile::lock(lock)?;
@@ -112,6 +112,10 @@ impl Setup {
         let cache_dir = PathBuf::from(self.text("FLOCKWORK_CACHE_DIR"));
         for (name, dir) in [("UV_CACHE_DIR", "uv"), ("PIXI_CACHE_DIR", "pixi")] {
             self.variables.entry(name.into()).or_insert_with(|| cache_dir.join(dir).into());
+        }
+        if let Some(list) = manifest.variables.get_mut("PYTHONPATH") {
+            *list = python_path(list, manifest.environment.as_ref())?;
+            self.set("PYTHONPATH", list.as_str());
         }
         if let Some(environment) = &manifest.environment {
             let Some(prefix) = self.find_or_build(environment, &cache_dir, order)? else { return Ok(()) };
@@ -219,12 +223,6 @@ impl Setup {
                 *argument = text.replace(&of_user, &of_node).into();
             }
         }
-        if self.site().is_dir() {
-            self.set("FLOCKWORK_SITE", self.site());
-            if prefix == original {
-                self.put_first("PYTHONPATH", &self.exchange.join("startup"));
-            }
-        }
         let is_conda = environment.active && environment.packages.python.is_none();
         if environment.active {
             self.set(if is_conda { "CONDA_PREFIX" } else { "VIRTUAL_ENV" }, prefix);
@@ -235,6 +233,12 @@ impl Setup {
         }
         for (name, value) in variables.iter().chain(sent) {
             self.set(name, value.replace(&environment.prefix, &prefix.to_string_lossy()));
+        }
+        if self.site().is_dir() {
+            self.set("FLOCKWORK_SITE", self.site());
+            if prefix == original {
+                self.put_first("PYTHONPATH", &self.exchange.join("startup"));
+            }
         }
         if is_conda {
             let own = environment.activation_scripts.iter().filter(|_| prefix != original);
@@ -289,17 +293,37 @@ fn is_at_its_path(environment: &Environment) -> bool {
     let Environment { prefix, modified_unix_s, packages, .. } = environment;
     let prefix = Path::new(prefix);
     let is_equal = |(path, time): (&String, &i64)| prefix.join(path).metadata().is_ok_and(|file| file.mtime() == *time);
-    // Below a directory such as `/tmp`, the job of another person could have created it.
-    let may_be_planted = |dir: &Path| {
-        let is_public =
-            dir.parent().and_then(|above| above.metadata().ok()).is_some_and(|above| above.mode() & 0o002 != 0);
-        is_public
-            && !dir.symlink_metadata().is_ok_and(|dir| [0, rustix::process::geteuid().as_raw()].contains(&dir.uid()))
-    };
     !modified_unix_s.is_empty()
         && modified_unix_s.iter().all(is_equal)
         && has_its_python(prefix, packages)
         && !prefix.ancestors().any(may_be_planted)
+}
+
+/// Below a directory such as `/tmp`, the job of another person could have created it.
+fn may_be_planted(dir: &Path) -> bool {
+    let is_public = dir.parent().and_then(|above| above.metadata().ok()).is_some_and(|above| above.mode() & 0o002 != 0);
+    is_public && !dir.symlink_metadata().is_ok_and(|dir| [0, rustix::process::geteuid().as_raw()].contains(&dir.uid()))
+}
+
+/// Makes the entries of the user's `PYTHONPATH` absolute. Those that begin with `/` or `./` have files on the user's machine.
+///
+/// Python would skip a missing one, and import the installed package of the same name.
+fn python_path(sent: &str, environment: Option<&Environment>) -> io::Result<String> {
+    let resolve = |entry: &str| {
+        let path = Path::new(entry);
+        if entry.is_empty() || environment.is_some_and(|environment| path.starts_with(&environment.prefix)) {
+            return Ok(entry.to_owned());
+        }
+        let remedy = if path.is_absolute() && (!path.exists() || path.ancestors().any(may_be_planted)) {
+            "move it into the directory that you send"
+        } else if entry.starts_with("./") && !path.exists() {
+            "take it out of your ignore files"
+        } else {
+            return std::path::absolute(path).map(|path| path.display().to_string());
+        };
+        Err(io::Error::other(format!("it lacks {entry} of your PYTHONPATH ({remedy}, or set --env PYTHONPATH=...)")))
+    };
+    Ok(sent.split(':').map(resolve).collect::<io::Result<Vec<_>>>()?.join(":"))
 }
 
 fn sorted_files(dir: &Path, extension: &str) -> Vec<PathBuf> {

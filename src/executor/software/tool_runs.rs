@@ -46,6 +46,11 @@ impl ToolRuns {
         command
     }
 
+    /// Shows the output of a failed run, before the next run replaces it.
+    pub(super) fn show_log(&self) {
+        show_log(&self.log);
+    }
+
     /// Runs a command to its end. `goal` continues the words "failed to".
     ///
     /// # Errors
@@ -65,6 +70,10 @@ impl ToolRuns {
             }
             let output = read_log(&self.log);
             let latest = output.lines().next_back().map(|line| format!(": {}", line.trim())).unwrap_or_default();
+            // uv prints nothing while it compiles.
+            let is_compiling =
+                latest.starts_with(": Installed") && command.get_args().any(|word| word == "--compile-bytecode");
+            let latest = if is_compiling { ": compiling bytecode" } else { latest.as_str() };
             say(&format!("{tool} has worked for {} s to {goal}{latest}", begun.elapsed().as_secs()));
             interval = MAX_REPORT_INTERVAL.min(interval * 2);
         };

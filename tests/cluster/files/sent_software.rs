@@ -101,3 +101,19 @@ async fn tasks_with_the_software_of_nodes_inherit_an_index_without_its_password(
     assert!(ran.err.contains("--env PIP_INDEX_URL,UV_INDEX_LAB_PASSWORD"), "{ran:?}");
     assert_eq!(ran.success(), "http://127.0.0.1:1/simple a\n");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn python_path_leads_to_the_copy_of_the_job_or_the_job_fails() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = r#"mkdir lib; echo fork >lib/six.py; export PYTHONPATH=$PWD/lib
+        line="cd /; python -n; test \$PYTHONPATH != $PYTHONPATH && cat \$PYTHONPATH/six.py"
+        flockwork run --sync -- sh -c "$line"
+        flockwork parallel --sync "$line; true" ::: a
+        flockwork run --sync --env PYTHONPATH=own -- sh -c 'python $PYTHONPATH'"#;
+    assert_eq!(desk.shell(&format!("{ACTIVATE}{script}")).await.success(), "fork\nfork\nown\n");
+    let script = "echo lib >.flockworkignore; PYTHONPATH=lib flockwork run --sync -- python";
+    let failed = desk.shell(&format!("{ACTIVATE}{script}")).await;
+    assert!(failed.code == Some(126) && failed.err.contains("lacks ./lib of your PYTHONPATH"), "{failed:?}");
+}

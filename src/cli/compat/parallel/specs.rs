@@ -187,7 +187,7 @@ impl Specs {
             }
             let mut job = Spec { command: vec!["sh".to_owned(), "-c".to_owned(), line], ..self.template.clone() };
             // The software brings these settings.
-            job.env.retain(|name, _| !is_index_variable(name) || is_named(name));
+            job.env.retain(|name, _| !(is_index_variable(name) || name == "PYTHONPATH") || is_named(name));
             software = Box::pin(sender.send_for(&job)).await?;
             if let Some(software) = &software {
                 project.note_sent_environment(software.origin());

@@ -283,7 +283,9 @@ pub(crate) async fn client_software(session: &Session, args: &ClientSoftwareArgs
         Some(python) => Needs::of_interpreter(&sender.shell, python),
         None => Needs::of_command(&sender.shell, &["sh".to_owned()])?,
     };
-    let job = JobTraits { has_project: !args.no_project, has_gpus: args.gpus, variables: Default::default() };
+    // The Python package tells its jobs itself where their modules are.
+    let variables = ["PYTHONPATH".to_owned()].into();
+    let job = JobTraits { has_project: !args.no_project, has_gpus: args.gpus, variables };
     let sent = if sender.is_off { None } else { Box::pin(sender.send(&needs, &job, false)).await? };
     let reason = match &sent {
         Some(_) => None,

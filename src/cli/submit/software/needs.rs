@@ -19,6 +19,10 @@ const SHELLS: [&str; 8] = ["ash", "bash", "csh", "dash", "fish", "ksh", "sh", "z
 /// Words after which the program of a command is still to come.
 const PREFIXES: &str = "! { do elif else if then until while command env exec nice nohup stdbuf time timeout xargs";
 
+/// Words that run scripts or other programs, which the command need not name. A version may follow, as in `lua5.4`.
+const RUNNERS: &str = "-exec -execdir R Rscript awk bun cargo cmake ctest cwltool deno gawk gmake go java julia just lua make \
+    matlab mawk nawk nextflow ninja node npm npx octave parallel perl php python rake ruby snakemake tclsh xargs";
+
 /// The beginnings of the options with which `uv run` takes other packages than usual.
 const UV_CHOICES: [&str; 6] = ["--all-", "--extra", "--group", "--no-group", "--only-", "--with"];
 
@@ -40,6 +44,8 @@ pub(super) struct Needs {
     pub(super) runs_uv_project: bool,
     /// Whether it has an option such as `--extra`, so that `.venv` does not show its packages.
     pub(super) chooses_uv_packages: bool,
+    /// Whether it has `--active`, so that uv does not build the venv of the project.
+    pub(super) runs_uv_active: bool,
     /// The number of words of `micromamba run -n NAME`, which the job leaves out.
     pub(super) launcher_words: usize,
 }
@@ -161,7 +167,8 @@ impl Findings {
                     self.needs.runs_uv_project |= has_project;
                     let chooses = |word: &&str| UV_CHOICES.iter().any(|option| word.starts_with(option));
                     self.needs.chooses_uv_packages |= rest.iter().any(chooses);
-                    self.runs_uv_in_venv |= !has_project || rest.contains(&"--active");
+                    self.needs.runs_uv_active |= rest.contains(&"--active");
+                    self.runs_uv_in_venv |= !has_project || self.needs.runs_uv_active;
                 }
                 if tool == "uvx" || rest.contains(&"run") {
                     // The tool finds the program in an environment of its own.
@@ -171,7 +178,8 @@ impl Findings {
             }
             let is_unknown = word.contains('$') || word.contains('{') && word.contains('}');
             let is_function = shell.variables.contains_key(&format!("BASH_FUNC_{word}%%"));
-            self.has_script |= name == "make" || is_function;
+            let stem = name.trim_end_matches(|last: char| last == '.' || last.is_ascii_digit());
+            self.has_script |= is_function || RUNNERS.split(' ').any(|runner| runner == stem);
             self.has_script |= starts && (is_unknown || ["source", ".", "eval"].contains(&word));
             self.add_file(shell, word, starts);
         }

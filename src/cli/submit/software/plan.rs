@@ -15,7 +15,7 @@ use super::edits::EditFinder;
 use super::indexes::{Indexes, read_lock};
 use super::needs::{Needs, is_conda_base};
 use super::python::{Distribution, Origin, site_packages};
-use super::shell::{Shell, field_of, name_of, text_of};
+use super::shell::{Shell, entries_of, field_of, name_of, text_of};
 use crate::output::error::Failure;
 use crate::submit::input_files::cache_dir_for;
 
@@ -24,6 +24,9 @@ const OWN_PACKAGES: [&str; 3] = ["flockrun", "flockwork", "snakemake-executor-pl
 
 /// A venv with only these and [`OWN_PACKAGES`] exists to install flockwork.
 const INSTALLERS: [&str; 4] = ["pip", "setuptools", "uv", "wheel"];
+
+/// `python -m venv` brings its own builds of these, which an index may lack, or have without the patches of a distribution.
+const SEED_PACKAGES: [&str; 2] = ["pip", "setuptools"];
 
 /// What else decides about the software of a job.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,8 +68,11 @@ impl Plan {
         if needs.runs_uv_project {
             refuse_outer_sources(&shell.dir)?;
         }
+        let venv = shell.dir.join(shell.path_in("UV_PROJECT_ENVIRONMENT").unwrap_or_else(|| ".venv".into()));
+        if needs.runs_uv_project && !needs.runs_uv_active {
+            refuse_edits(shell, &venv, "uv")?;
+        }
         if job.has_gpus && needs.runs_uv_project && !needs.chooses_uv_packages {
-            let venv = shell.dir.join(shell.path_in("UV_PROJECT_ENVIRONMENT").unwrap_or_else(|| ".venv".into()));
             refuse_without_gpu_support(&Distribution::all_in(&site_packages(&venv).unwrap_or_default().0))?;
         }
         if needs.runs_uv_project || needs.tools.contains("uv") && needs.prefix.is_none() {
@@ -75,6 +81,12 @@ impl Plan {
         if let Some(prefix) = &needs.prefix {
             plan.add_environment(shell, prefix, needs, job, &indexes)?;
         }
+        if needs.tools.contains("pixi") && plan.manifest.environment.is_none() || !plan.manifest.launcher.is_empty() {
+            for prefix in entries_of(&shell.dir.join(".pixi/envs")) {
+                refuse_edits(shell, &prefix, "pixi")?;
+            }
+        }
+        plan.manifest.variables.extend(python_path(shell).map(|list| ("PYTHONPATH".to_owned(), list)));
         // The job's own values win. uv would prefer the newer name of this variable to the older one.
         let is_replaced = |name: &str| name == "UV_DEFAULT_INDEX" && job.variables.contains("UV_INDEX_URL");
         plan.manifest.variables.retain(|name, _| !job.variables.contains(name) && !is_replaced(name));
@@ -265,7 +277,8 @@ impl Plan {
         let fingerprint = Fingerprint::of(&files, &package.text("WHEEL"));
         // A node could not tell a package that has only scripts from its namesake.
         let is_comparable = fingerprint.is_some() || files.is_empty();
-        let sources = indexes.of_package(package).filter(|_| origin == Origin::Index && is_comparable);
+        let is_seed = environment.packages.python.is_some() && SEED_PACKAGES.contains(&name.as_str());
+        let sources = indexes.of_package(package).filter(|_| origin == Origin::Index && is_comparable && !is_seed);
         finder.add_python(package, &files, sources.is_some())?;
         if !info.join("RECORD").exists() || matches!(&origin, Origin::Editable(dir) if !dir.is_dir()) {
             let message =
@@ -299,6 +312,49 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+/// Returns the user's `PYTHONPATH` for the node, which looks for relative entries in the job's directory.
+///
+/// The node requires the entries that begin with `/` or `./`. These are the ones that have files here.
+fn python_path(shell: &Shell) -> Option<String> {
+    let for_node = |entry: &str| {
+        if entry.is_empty() {
+            return Some(String::new());
+        }
+        let path = shell.dir.join(entry);
+        let is_plain = path.starts_with(&shell.dir) && !entry.contains("..");
+        let real = path.canonicalize().ok().filter(|real| !is_plain && real.starts_with(&shell.dir));
+        let has_files = path.is_file() || !entries_of(&path).is_empty();
+        match real.as_ref().or(is_plain.then_some(&path)).and_then(|inner| inner.strip_prefix(&shell.dir).ok()) {
+            Some(inner) => Some(format!("{}{}", if has_files { "./" } else { "" }, inner.display())),
+            None => has_files.then(|| path.canonicalize().unwrap_or(path.clone()).display().to_string()),
+        }
+    };
+    Some(shell.variables.get("PYTHONPATH")?.split(':').filter_map(for_node).collect::<Vec<_>>().join(":"))
+}
+
+/// `tool` builds from its lock file, so the job would get the originals of the files that the user has changed in `prefix`.
+fn refuse_edits(shell: &Shell, prefix: &Path, tool: &str) -> Result<(), Failure> {
+    let site = site_packages(prefix).unwrap_or_default().0;
+    let mut packages = Distribution::all_in(&site);
+    let mut finder = EditFinder::new(prefix, &site);
+    let shown = prefix.strip_prefix(&shell.dir).unwrap_or(prefix).display();
+    let remedy = if prefix.join("conda-meta").is_dir() {
+        let conda = Conda::read(shell, prefix);
+        finder.add_conda(&conda);
+        packages.retain(|package| !conda.owns(package));
+        format!("name the program by its path, as in `{shown}/bin/python`")
+    } else {
+        format!("run `source {shown}/bin/activate`")
+    };
+    for package in &packages {
+        finder.add_python(package, &RecordedFile::all_in(&package.text("RECORD")), true)?;
+    }
+    let mut changed = finder.finish()?.unwrap_or_default().files.into_keys();
+    let Some(file) = changed.find(|file| !file.contains("__pycache__/")) else { return Ok(()) };
+    let message = format!("you have changed {shown}/{file}, but {tool} would install the originals for the job");
+    Err(refusal(message, &format!("{remedy}, and leave out `{tool} run`, so that your changes travel")))
 }
 
 fn is_credential(name: &str, value: &str) -> bool {

@@ -125,6 +125,10 @@ fn environment_travels_for_its_programs_and_for_scripts() {
         ("sh -ec 'gzip a | A=1 python -'", true),
         ("sh -c '$PROGRAM a'", true),
         ("sh -c {}", true),
+        ("awk -f x.awk", true),
+        ("sh -c 'ls | xargs tool'", true),
+        ("find . -exec tool ;", true),
+        ("/usr/bin/lua5.4 x", true),
         ("gzip {}", false),
         ("./sim 1", false),
         ("sh -c 'gzip -k {} > $OUT'", false),
@@ -277,6 +281,39 @@ fn pixi_activates_its_own_environment_and_two_environments_are_refused() {
     assert_eq!(plan.manifest.launcher.join(" "), "pixi run --frozen -e test --");
     assert!(plan.manifest.environment.is_none() && plan.files.contains_key("bin/pixi"));
     assert!(laptop.needs("sh -c 'jq . | python'").unwrap_err().message.contains("only one environment"));
+}
+
+#[test]
+fn python_path_leads_into_the_directory_of_the_job() {
+    let mut laptop = Laptop::new();
+    laptop.write("project/lib/six.py", "");
+    laptop.set("PYTHONPATH", "~/project/lib:../project/lib::later:~/missing:../tools");
+    assert_eq!(laptop.plan("python").manifest.variables["PYTHONPATH"], laptop.expanded("./lib:./lib::later:~/tools"));
+}
+
+#[test]
+fn uv_run_and_pixi_run_are_refused_after_an_edit() {
+    let laptop = Laptop::new();
+    laptop.write("project/pyproject.toml", "");
+    laptop.install("project/.pixi/envs/default/lib/python3.11/site-packages", "six-1", &[]);
+    laptop.write("project/.pixi/envs/default/conda-meta/history", "");
+    for (line, prefix, remedy) in [
+        ("uv run x", ".venv", "`source .venv/bin/activate`"),
+        ("pixi run x", ".pixi/envs/default", "`.pixi/envs/default/bin/python`"),
+    ] {
+        assert!(laptop.plan_with(line, false).is_ok());
+        laptop.edit(&format!("project/{prefix}/lib/python3.11/site-packages/a/__init__.py"), "2");
+        assert!(laptop.plan_with(line, false).unwrap_err().hint.unwrap().contains(remedy), "{line}");
+    }
+    assert_eq!(laptop.edits("uv run --active x"), ["a/__init__.py"]);
+}
+
+#[test]
+fn pip_of_a_venv_needs_no_index() {
+    let laptop = Laptop::new();
+    laptop.install(SITE, "pip-23.0.1", &[]);
+    let packages = laptop.environment("python").packages;
+    assert!(packages.pypi.len() == 1 && packages.wheels[0].contains("/pip-23.0.1-"), "{packages:?}");
 }
 
 #[test]
