@@ -106,7 +106,8 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     note_gaps(&tasks, &found);
     if let Some(version) = versions.first().map(short_id) {
         note(&format!(
-            "the rows were not all sent the same code or data. The column `code` names a job for each version: `flockwork job {version}` \
+            "the rows were not all sent the same files: code, data, or results that had returned before a `retry --sync`. \
+             The column `code` names a job for each version: `flockwork job {version}` \
              shows its commit, and `flockwork fetch {version} --inputs --to DIR` gives its submitter the files"
         ));
     }
