@@ -37,6 +37,7 @@ use flockwork_model::array::fill_text;
 use serde_json::Value;
 
 use self::args::{SubmitArgs, schedule};
+pub(crate) use self::lines::ListOrigin;
 use self::lines::{
     ListSpecs, read_lines, read_table, specs_of_lines, specs_of_numbers, tasks_of, with_names_of_columns,
 };
@@ -93,6 +94,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if let Some(old) = &replaced {
         args.options.key = Some(old.key());
     }
+    let typed = args.clone();
     let lines = match args.table.clone() {
         Some(table) => read_table(&mut args, &table)?,
         None => read_lines(&args)?,
@@ -101,6 +103,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         note("nothing to submit: the input is empty");
         return Ok(exit::SUCCESS);
     }
+    let origin = ListOrigin::of(&typed, &lines);
     let tasks = if args.options.has_inputs_for_tasks() { tasks_of(&args, &lines)? } else { Vec::new() };
     let of_cached_lines = args.arg_file.iter().filter(|_| args.options.cache);
     for list in args.file.iter().chain(&args.table).chain(of_cached_lines).cloned().collect::<Vec<_>>() {
@@ -163,6 +166,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if syncs {
         args.options.stored.warn_of_copies(count_jobs(&specs), "--in {}, like --trc of `parallel`,");
     }
+    let has_project = specs[0]["files_in"].get(input_files::PROJECT).is_some();
     let is_single = specs.len() == 1;
     let is_array = specs.iter().any(|spec| spec.get("array").is_some());
     let is_schedule = is_single && specs[0]["schedule"].is_object();
@@ -199,6 +203,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         if outcome.is_below_durability {
             code = if code == exit::SUCCESS { exit::LESS_DURABLE } else { code };
         }
+    }
+    if let Some(origin) = origin.filter(|_| has_project) {
+        origin.remember(&ids);
     }
     if let (Some(old), [new]) = (replaced, ids.as_slice()) {
         old.end(&client, *new).await?;

@@ -18,6 +18,7 @@ use crate::client::Client;
 use crate::jobs::fetch::sync::SyncedDir;
 use crate::output::error::Failure;
 use crate::session::Session;
+use crate::submit::ListOrigin;
 use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, ProjectKind, TakenOut, tasks_in};
 use crate::submit::software::SoftwareSender;
 use crate::submit::warnings::warn;
@@ -61,6 +62,10 @@ impl RetryInputs {
         if self.sync && old.first().is_some_and(|job| SyncedDir::current().sent_at(&job.spec).is_none()) {
             warn("the retry gets the current directory, although the old job was sent from another one".to_owned());
         }
+        let of_lists = match self.project || self.sync {
+            true => Box::pin(ListOrigin::check_retry(client, old)).await?,
+            false => BTreeSet::new(),
+        };
         let kind = if is_synced { ProjectKind::Synced } else { ProjectKind::Plain };
         let mut replaced = BTreeSet::new();
         let mut keeps_software = false;
@@ -83,6 +88,7 @@ impl RetryInputs {
         }
         let kept = old.iter().flat_map(input_names).filter(|name| !replaced.contains(&plain_path(name)));
         let mut remarks: Vec<String> = remark_of_old_files(kind, &kept.collect()).into_iter().collect();
+        remarks.extend(of_lists);
         if keeps_software {
             remarks.push(
                 "the retry uses the old copy of the environment; to send its current state, activate it first"

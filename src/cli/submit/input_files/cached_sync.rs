@@ -22,10 +22,11 @@ use flockwork_model::spec::Spec;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::ignore_rules::OWN_FILE;
 use super::leases::{are_whole, with_short_lease};
 use super::places::has_placeholder;
 use super::project::note_changed_files;
-use super::written::{Notes, redirected_to};
+use super::written::{notes_file, redirected_to};
 use super::{Fact, Ledger, PROJECT, Stored, reference_of, tasks_in};
 use crate::json::spec_of;
 use crate::output::error::Failure;
@@ -95,7 +96,8 @@ impl Submit {
             let Some((content, _)) = now.get(path).filter(|_| !is_state) else { return false };
             self.producers.iter().any(|&producer| ledger.has(&Fact::Output { producer, path, content }))
         };
-        let paths = now.keys().chain(self.entries.keys());
+        // An edit of the rules counts through the files that it adds or leaves out.
+        let paths = now.keys().chain(self.entries.keys()).filter(|path| !Path::new(path).ends_with(OWN_FILE));
         paths.filter(|path| now.get(*path) != self.entries.get(*path) && !is_output(path)).collect()
     }
 }
@@ -132,7 +134,7 @@ impl Stored {
             }
         }
 
-        let Some(file) = std::env::current_dir().ok().and_then(|here| Notes::of(&here)?.file("synced").ok()) else {
+        let Some(file) = notes_file("synced") else {
             return Ok(());
         };
         let mut submits: Vec<Submit> = serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();

@@ -28,7 +28,7 @@ use crate::output::render::note;
 use crate::settings::text;
 use flockwork_model::stored::local_names::{VERSION_CONTROL, is_local_directory};
 
-const OWN_FILE: &str = ".flockworkignore";
+pub(super) const OWN_FILE: &str = ".flockworkignore";
 
 /// The rules of the directories from the top one to the one that is being read.
 #[derive(Debug)]

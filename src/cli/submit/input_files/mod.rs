@@ -54,7 +54,7 @@ use scan::{Listing, too_large};
 pub(crate) use task_inputs::{SharedInputs, TaskInputs};
 pub(crate) use turn::{Turn, Turns};
 pub(crate) use upload::{file_of, progress_bar, reference_of};
-pub(crate) use written::{Written, WrittenInParts, redirected_to};
+pub(crate) use written::{Written, WrittenInParts, notes_file, redirected_to};
 
 /// A value of `--in` or `--data`: `PATH`, or `NAME=PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

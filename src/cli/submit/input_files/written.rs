@@ -30,6 +30,11 @@ pub(super) fn state_dir() -> Option<PathBuf> {
     user_folder("XDG_STATE_HOME", ".local/state")
 }
 
+/// The path for notes of this kind about the current directory.
+pub(crate) fn notes_file(kind: &str) -> Option<PathBuf> {
+    Notes::of(&std::env::current_dir().ok()?)?.file(kind).ok()
+}
+
 /// The notes about one project.
 #[derive(Debug)]
 pub(super) struct Notes {

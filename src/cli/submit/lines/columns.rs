@@ -153,7 +153,7 @@ fn warn_of_cells(file: &str, table: &Table, wanted: &BTreeSet<String>) {
 }
 
 /// Returns the texts between braces that may name a column, each with the place of its braces.
-fn names_in(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
+pub(super) fn names_in(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
     text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with('$')).filter_map(|(at, _)| {
         let rest = &text[at + 1..];
         let name = &rest[..rest.find(['{', '}'])?];

@@ -2,6 +2,7 @@
 
 mod columns;
 mod odd_rows;
+mod origin;
 mod records;
 mod table;
 
@@ -17,6 +18,7 @@ use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
 pub(super) use self::columns::{read_rows, read_table, with_names_of_columns};
+pub(crate) use self::origin::ListOrigin;
 use super::args::{SubmitArgs, with_limits};
 use super::input_files::{Task, hook_scripts};
 use super::job_options::{check, read_stdin};

@@ -97,3 +97,50 @@ async fn state_and_the_files_of_other_commands_are_inputs() {
     let stages = format!("{}; : >$RUNS; {}", sweep("--array 1-1", stage), sweep("--array 2-2", stage));
     assert_eq!(runs(&desk, &stages).await.0, "stage-1");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn retry_refuses_a_row_that_is_gone_from_its_list() {
+    let cluster = Cluster::of(1).await;
+    for (tasks, header, cell) in [("--table list", "k\\n", "{k}"), ("-a list", "", "{}")] {
+        let desk = Desk::at(&cluster);
+        let submit = sweep(tasks, &format!("echo {cell} >>$RUNS; test {cell} != bad"));
+        runs(&desk, &format!("printf '{header}good\\nbad\\n' >list; {submit} || true")).await;
+        let retry = "flockwork retry last --sync --wait || echo code $?";
+        let (ran, messages) = runs(&desk, &format!("sed -i s/good/new/ list; {retry}")).await;
+        assert!(ran == "bad" && messages.contains("a retry runs no new rows"), "{ran}: {messages}");
+        let (ran, messages) = runs(&desk, &format!("sed -i s/bad/fixed/ list; {retry}")).await;
+        assert!(ran.is_empty() && messages.contains("no longer in list"), "{ran}: {messages}");
+        assert!(messages.contains("\ncode "), "{messages}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn ignored_result_is_replaced_unless_it_was_edited() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let plot = |text: &str| format!("flockwork run --sync -- sh -c 'echo {text} >plot'");
+    runs(&desk, &format!("echo plot >.flockworkignore; {}", plot("one"))).await;
+    runs(&desk, &plot("two")).await;
+    assert_eq!(desk.shell("cat plot .flockwork-trash/*/plot").await.success(), "two\none\n");
+    for script in [
+        "flockwork submit --sync --wait --array 1-2 -- sh -c 'echo {} >plot'".to_owned(),
+        format!("echo mine >plot; {}", plot("three")),
+    ] {
+        let run = desk.shell(&script).await;
+        assert!(run.code == Some(1) && run.err.contains("conflict: `plot`"), "{run:?}");
+    }
+    assert_eq!(desk.shell("cat plot").await.success(), "mine\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn ignore_rules_count_only_through_the_files_that_they_leave_out() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let submit = sweep("--array 1-2", "echo {} >>$RUNS; touch out-{}");
+    runs(&desk, &format!("touch data; {submit}")).await;
+    assert_eq!(runs(&desk, &format!("touch plot; echo plot >.flockworkignore; {submit}")).await.0, "");
+    assert_eq!(runs(&desk, &format!("echo data >>.flockworkignore; {submit}")).await.0, "1 2");
+}
