@@ -171,7 +171,9 @@ async fn namesake_of_a_package_and_an_old_glibc_fail_the_build() {
     let (mut namesake, mut modern) = (venv(), venv());
     namesake["packages"]["pypi"][0]["fingerprint"] = json!({"tags": [], "files": "other", "modules": "other"});
     modern["packages"]["glibc"] = json!("2.999");
-    for (environment, cause) in [(namesake, "another six 1"), (modern, "glibc")] {
+    for (environment, cause) in
+        [(namesake, "another six 1 than you have (if yours is from a private index, first"), (modern, "glibc")]
+    {
         let ran = run(&cluster, &spec(&cluster, &desk, environment, "python").await).await;
         assert!(ran.code == Some(126) && ran.out.is_empty() && ran.err.contains(cause), "{ran:?}");
     }
@@ -179,6 +181,18 @@ async fn namesake_of_a_package_and_an_old_glibc_fail_the_build() {
     foreign["software"]["arch"] = json!("vax");
     let id = cluster.submit(0, foreign).await;
     cluster.job_where(0, &id, |job| job.to_string().contains("arch=vax")).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn missing_python_shows_the_errors_of_both_tools() {
+    let cluster = Cluster::of(1).await;
+    let tools =
+        [("bin/uv", "#!/bin/sh\necho no download; false"), ("bin/micromamba", "#!/bin/sh\necho no solution; false")];
+    let ran = run(&cluster, &spec_with(&cluster, venv(), &tools, "python").await).await;
+    for text in ["no solution", "no download", "micromamba failed to find Python 3.11"] {
+        assert!(ran.err.contains(text), "{ran:?}");
+    }
 }
 
 #[tokio::test]
