@@ -44,6 +44,7 @@ def test_nodes_with_another_directory_at_the_path_do_not_use_it(cluster, tmp_pat
         client.submit(["sh", "fit.sh"], cache=True)
 
     own["host"] ^= 1
+    monkeypatch.setenv("FLOCKWORK_NODE_SOFTWARE", "1")  # a copy of this environment would need PyPI
     with pytest.raises(FlockworkError, match="needs `fit.sh`"):
         client.submit(["sh", "fit.sh"])
     with pytest.raises(FlockworkError, match="fit.sh`"):
