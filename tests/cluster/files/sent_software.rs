@@ -108,7 +108,7 @@ async fn python_path_leads_to_the_copy_of_the_job_or_the_job_fails() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let script = r#"mkdir lib; echo fork >lib/six.py; export PYTHONPATH=$PWD/lib
-        line="cd /; python -n; test \$PYTHONPATH != $PYTHONPATH && cat \$PYTHONPATH/six.py"
+        line="cd /; python -n; test ! \$PYTHONPATH -ef $PWD//lib && cat \$PYTHONPATH/six.py"
         flockwork run --sync -- sh -c "$line"
         flockwork parallel --sync "$line; true" ::: a
         flockwork run --sync --env PYTHONPATH=own -- sh -c 'python $PYTHONPATH'"#;

@@ -273,6 +273,8 @@ fn base_of_conda_is_only_for_nodes_without_the_program() {
 #[test]
 fn pixi_activates_its_own_environment_and_two_environments_are_refused() {
     let mut laptop = Laptop::new();
+    laptop.write("project/.pixi/envs/test/etc/conda/activate.d/jq.sh", "");
+    laptop.write("project/.pixi/envs/test/lib/python3.11/site-packages/old-1.egg-info/PKG-INFO", "");
     laptop.add_conda("project/.pixi/envs/test");
     let marker = r#"{"manifest_path": "~/project/pixi.toml", "environment_name": "test"}"#;
     laptop.write("project/.pixi/envs/test/conda-meta/pixi", marker);
