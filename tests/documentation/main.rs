@@ -346,7 +346,7 @@ fn program_understands_every_command() {
         fs::write(home.path().join(name), "{\"command\":[\"true\"]}\n").unwrap();
     }
     fs::write(home.path().join("flow.toml"), "[steps.only]\nrun = \"true\"\n").unwrap();
-    fs::write(home.path().join("params.csv"), "lr,seed\n0.1,1\n").unwrap();
+    fs::write(home.path().join("params.csv"), "depth,lr,seed\n2,0.1,1\n").unwrap();
     fs::write(home.path().join("files.tsv"), "node\tfile\na\tb\n").unwrap();
     let server = start_empty_server();
     let (mut count, mut errors) = (0, Vec::new());
