@@ -36,11 +36,6 @@ pub(crate) enum Fact<'a> {
     MayBeSent(&'a str),
     /// A job has created this path. The Python package computes the hash of this fact too.
     CameFromJob(&'a str),
-    /// A job has returned this content. The time is that of its last arrival.
-    Arrived {
-        path: &'a str,
-        content: ObjectId,
-    },
     /// A single job with `--cache` and this command has created this path.
     CreatedBy {
         command: &'a [String],

@@ -117,21 +117,14 @@ async fn retry_refuses_a_row_that_is_gone_from_its_list() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn ignored_result_is_replaced_unless_it_was_edited() {
+async fn job_that_appends_to_an_ignored_result_does_not_replace_it() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let plot = |text: &str| format!("flockwork run --sync -- sh -c 'echo {text} >plot'");
-    runs(&desk, &format!("echo plot >.flockworkignore; {}", plot("one"))).await;
-    runs(&desk, &plot("two")).await;
-    assert_eq!(desk.shell("cat plot .flockwork-trash/*/plot").await.success(), "two\none\n");
-    for script in [
-        "flockwork submit --sync --wait --array 1-2 -- sh -c 'echo {} >plot'".to_owned(),
-        format!("echo mine >plot; {}", plot("three")),
-    ] {
-        let run = desk.shell(&script).await;
-        assert!(run.code == Some(1) && run.err.contains("conflict: `plot`"), "{run:?}");
-    }
-    assert_eq!(desk.shell("cat plot").await.success(), "mine\n");
+    let append = |text: &str| format!("flockwork run --sync -- sh -c 'echo {text} >>log'");
+    runs(&desk, &format!("echo log >.flockworkignore; {}", append("one"))).await;
+    let run = desk.shell(&append("two")).await;
+    assert!(run.code == Some(1) && run.err.contains("conflict: `log`"), "{run:?}");
+    assert_eq!(desk.shell("cat log").await.success(), "one\n");
 }
 
 #[tokio::test]

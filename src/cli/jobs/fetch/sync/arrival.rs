@@ -250,9 +250,6 @@ impl<'a> Arrival<'a> {
         let unfinished = tree.files.iter().filter(|(path, file)| !self.source.has_succeeded && is_new(path, file));
         let unfinished = unfinished.map(|(path, file)| self.unfinished(path, file.id));
         self.local.ledger.add(new.map(Fact::CameFromJob).chain(unfinished));
-        let arrived = tree.files.iter().map(|(path, file)| Fact::Arrived { path, content: file.id });
-        // The clock of a network disk may be ahead, and tasks of one array must still conflict.
-        self.local.ledger.set_time(arrived, SystemTime::now().max(self.oldest));
         if self.is_sender && self.source.has_succeeded {
             let rewritten = tree.paths().filter(|path| self.list.sent(path).is_some());
             self.local.ledger.add(rewritten.map(|path| Fact::Rewritten { listing: self.oldest, path }));
@@ -289,7 +286,6 @@ impl<'a> Arrival<'a> {
             is_old_product
                 || self.local.ledger.has(&self.unfinished(name, content))
                 || self.is_old_output(name, content)
-                || self.is_unsent_result(name, content)
         };
         let is_in_use = || self.misfits.contains(name) || self.is_open(name);
         change.verdict(&self.local.path, &self.source.short_id, is_superseded, is_in_use)
@@ -301,27 +297,6 @@ impl<'a> Arrival<'a> {
             let returned = self.local.ledger.time_of(&Fact::Output { producer, path, content: &content.to_string() });
             returned.is_some_and(|time| time < listed_at)
         })
-    }
-
-    /// Whether a job had returned the content before this one was sent without it, as for a plot that the user ignores.
-    fn is_unsent_result(&self, path: &str, content: ObjectId) -> bool {
-        let arrived = self.local.ledger.time_of(&Fact::Arrived { path, content });
-        self.is_sender
-            && self.list.sent(path).is_none()
-            && arrived.is_some_and(|time| time < self.oldest)
-            && !self.is_in_cache(path)
-            && !self.local.deletions().is_some_and(|deletions| deletions.contains(path))
-    }
-
-    /// Whether the local file goes to the trash when the job's version takes its place.
-    fn keeps_replaced(&self, name: &str) -> bool {
-        let path = self.local.path.join(name);
-        let is_result = self.spec.cache && self.local.ledger.has(&Fact::CameFromJob(name));
-        let is_unsent_result = || {
-            self.list.sent(name).is_none()
-                && matches!(Entry::at(&path), Ok(Some(Entry::File(content))) if self.is_unsent_result(name, content))
-        };
-        path.is_file() && (is_result || is_unsent_result())
     }
 
     /// The path of `--data` in which the file lies, if that data has come from outside of this directory.
@@ -353,7 +328,8 @@ impl<'a> Arrival<'a> {
                     self.local.trash.take(&self.local.path, self.source, journal)?;
                 }
                 let mode = self.merged_mode(name, &path);
-                if path == name && self.keeps_replaced(name) {
+                let is_result = self.spec.cache && self.local.ledger.has(&Fact::CameFromJob(name));
+                if is_result && path == name && self.local.path.join(name).is_file() {
                     self.local.trash.take_replaced(&self.local.path, self.source, name)?;
                 }
                 self.destination.complete_at(partial, Path::new(&path), mode)?;
