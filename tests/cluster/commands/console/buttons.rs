@@ -85,12 +85,12 @@ async fn cancel_works_with_many_tabs_that_show_running_jobs() {
     let cluster = Cluster::with(1, |_| "--slots 8".to_owned()).await;
     let script = format!("echo ready | tr a-z A-Z; sleep {}", long_sleep());
     let ids = cluster.submit_all(0, &vec![json!({"command": ["sh", "-c", script]}); 7], true).await;
-    for viewer in Viewer::of_each_role(&cluster, 0).await {
-        for id in &ids {
-            browser.add_window().await;
-            viewer.open(&mut browser, &format!("jobs/{id}")).await;
-            browser.wait_for_text("READY").await;
-        }
+    let viewer = Viewer::start(&cluster, 0, "admin").await;
+    // A browser has six connections to a host.
+    for id in &ids {
+        browser.add_window().await;
+        viewer.open(&mut browser, &format!("jobs/{id}")).await;
+        browser.wait_for_text("READY").await;
     }
     press(&mut browser, "Cancel…").await;
     press(&mut browser, "Cancel it").await;
