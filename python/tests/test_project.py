@@ -165,7 +165,7 @@ def test_surprises_get_a_warning(client: Client, tmp_path: Path) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         job = client.run(["true"], project=root, files_out=["res/*.json"])
-    assert not job.files()
+    assert not client.job(job.id).files()
     text = "\n".join(str(warning.message) for warning in caught)
     for expected in ["line 2 has no effect", "above them: lost", "directory: out", "devices: pipe"]:
         assert expected in text
