@@ -19,6 +19,9 @@ function rangeOf({ values, position, isNumeric }) {
   return [min - margin, max + margin];
 }
 
+/** Returns a style with these lengths. @param {Record<string, number>} lengths */
+const inPixels = (lengths) => Object.fromEntries(Object.entries(lengths).map(([side, length]) => [side, `${length}px`]));
+
 /** Returns the options of uPlot for an axis. @param {Scale} scale @param {CSSStyleDeclaration} style */
 function axisOf(scale, style) {
   const [min, max] = rangeOf(scale);
@@ -105,8 +108,8 @@ export function Scatter({ points, xScale, yScale, marked, label, describe }) {
   return html`<div class=${hover ? "scatter pointing" : "scatter"} ref=${box} role="img" aria-label=${label}
     onClick=${open} onMouseMove=${(event) => setHovered(taskAt(event))} onMouseLeave=${() => setHovered(null)}>
     <div ref=${canvas}></div>
-    ${mark && html`<span class="halo first" data-task=${marked.number} style=${{ left: mark.left, top: mark.top }}></span>`}
-    ${hover && html`<span class="halo" style=${{ left: hover.left, top: hover.top }}></span>
-      <span class="tip" style=${{ top: Math.min(hover.top, HEIGHT - 100), ...(hover.left > width / 2 ? { right: width - hover.left } : { left: hover.left }) }}>${describe(hovered)}</span>`}
+    ${mark && html`<span class="halo first" data-task=${marked.number} style=${inPixels({ left: mark.left, top: mark.top })}></span>`}
+    ${hover && html`<span class="halo" style=${inPixels({ left: hover.left, top: hover.top })}></span>
+      <span class="tip" style=${inPixels({ top: Math.min(hover.top, HEIGHT - 100), ...(hover.left > width / 2 ? { right: width - hover.left } : { left: hover.left }) })}>${describe(hovered)}</span>`}
   </div>`;
 }
