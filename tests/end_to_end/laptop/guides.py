@@ -5,7 +5,7 @@
 - A line with `source` counts for the later ones of its page.
 - A `toml` block is appended to `pyproject.toml`.
 - Only the laptop has uv, and index.py stands in for PyPI.
-- Needs root, sshd, and Node.js in /usr/bin.
+- Needs root, sshd, and Node.js 26 in /usr/local/bin or /usr/bin.
 """
 
 import json
@@ -68,7 +68,7 @@ def follow(laptop: Machine, page: str) -> None:
 def download(index: Index, tools: Path) -> None:
     index.add_wheels(*PACKAGES)
     index.download_uv(tools)
-    subprocess.run(["npm", "install", "--silent", "--ignore-scripts", "--prefix", tools, "mocha@10.8.2"], check=True)
+    subprocess.run(["npm", "install", "--silent", "--ignore-scripts", "--prefix", tools, "mocha@12.0.3"], check=True)
 
 
 def create_project(laptop: Machine, tools: Path) -> None:
@@ -102,7 +102,7 @@ def check_failed_shard(laptop: Machine) -> None:
 
 
 def main() -> None:
-    reason = obstacle() or (None if shutil.which("npm", path="/usr/bin") else "/usr/bin/npm is missing")
+    reason = obstacle() or (None if shutil.which("npm", path="/usr/local/bin:/usr/bin") else "npm is missing")
     if reason:
         print(f"skipped: the guides from a laptop, because {reason}")
         sys.exit(SKIPPED)

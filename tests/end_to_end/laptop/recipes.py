@@ -39,7 +39,7 @@ def blocks(heading: str) -> dict[str, str]:
 
 def mirror_pypi(mirror: Path) -> None:
     pip = [sys.executable, "-m", "pip", "--python", "/usr/bin/python3", "--quiet", "--disable-pip-version-check"]
-    subprocess.run([*pip, "wheel", "--use-pep517", "-w", mirror, "uv==0.13.15", *PACKAGES, *OF_FLOCKRUN], check=True)
+    subprocess.run([*pip, "wheel", "--use-pep517", "-w", mirror, "uv==0.14.1", *PACKAGES, *OF_FLOCKRUN], check=True)
     with zipfile.ZipFile(next(mirror.glob("uv-*.whl"))) as wheel:
         (mirror / "uv").write_bytes(wheel.read(next(name for name in wheel.namelist() if name.endswith("scripts/uv"))))
     (mirror / "uv").chmod(0o755)

@@ -21,7 +21,7 @@ trap 'stop_cluster; rm -rf "$dir" "$tools"' EXIT
 chmod 755 "$tools"
 /usr/bin/python3 -m venv --without-pip "$tools"
 {
-    python3 -m venv "$dir/venv" && "$dir/venv/bin/pip" --python "$tools" install -q pip 'numpy==2.*' uv==0.13.15 &&
+    python3 -m venv "$dir/venv" && "$dir/venv/bin/pip" --python "$tools" install -q pip 'numpy==2.*' uv==0.14.1 &&
         "$tools/bin/pip" download -q --dest "$tools/wheels" setuptools
 } || skip "pip cannot install its packages"
 variables=("PATH=$tools/bin:/usr/bin:/bin" LC_ALL=C {PIP,UV}_FIND_LINKS="$tools/wheels" PIP_NO_INDEX=1 UV_OFFLINE=1)

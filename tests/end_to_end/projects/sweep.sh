@@ -23,7 +23,7 @@ if [[ ${1:-} != --inside ]]; then
     [[ -x /usr/bin/python3 && -d /mnt ]] || skip "there is no /usr/bin/python3 or no /mnt"
     unshare --mount --net --pid --fork ip link add one type veth peer name other ||
         skip "it needs root, iproute2, namespaces and veth"
-    { python3 -m venv "$dir/venv" && "$dir/venv/bin/pip" install --quiet --disable-pip-version-check uv==0.13.15; } ||
+    { python3 -m venv "$dir/venv" && "$dir/venv/bin/pip" install --quiet --disable-pip-version-check uv==0.14.1; } ||
         skip "uv cannot be installed with python3 -m venv and pip"
     # The originals may be below /mnt, which the namespaces cover.
     cp -r "$dir/venv/bin/uv" "$here" "$here/../../common/laptop_and_nodes.sh" "$here/../../../docs/guide/projects.md" "$dir"
