@@ -1,6 +1,5 @@
 //! Lets a node take jobs only while the command of `--only-when` succeeds.
 
-use std::convert::Infallible;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -24,8 +23,8 @@ enum Closed {
 }
 
 /// Runs the command again and again, and opens or closes the node. Does nothing without a command.
-pub(super) async fn follow(handle: &Handle, command: Option<&str>) -> Infallible {
-    let Some(command) = command else { return std::future::pending().await };
+pub(super) async fn follow(handle: &Handle, command: Option<&str>) -> ! {
+    let Some(command) = command else { std::future::pending().await };
     let mut known = None;
     loop {
         let outcome = run(command).await;

@@ -99,7 +99,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let starting = builder.restartable(orders_to, inheritance).start();
     let started = tokio::select! {
         started = starting => started,
-        never = flockwork_api::answer_while_waiting(&listeners, cause), if plan.waits_for_seed() => match never {},
+        never = flockwork_api::answer_while_waiting(&listeners, cause), if plan.waits_for_seed() => never,
         () = interrupts.next(), if plan.waits_for_seed() => return Ok(exit::SUCCESS),
     };
     if matches!(started, Err(StartError::NoMember(_) | StartError::NotAdmitted(_))) {
@@ -135,7 +135,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
             }),
             ended = &mut serving => Err(failed(format!("the HTTP server stopped: {ended:?}"))),
             () = drained_when_idle(&handle, plan.settings.idle_exit.value) => Ok(()),
-            never = only_when::follow(&handle, plan.settings.only_when.value.as_deref()) => match never {},
+            never = only_when::follow(&handle, plan.settings.only_when.value.as_deref()) => never,
         }
     });
     let ended = loop {

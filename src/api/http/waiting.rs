@@ -2,8 +2,6 @@
 //!
 //! Such a node belongs to no cluster yet. So it has no certificate for HTTPS, and can check no token.
 
-use std::convert::Infallible;
-
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
@@ -26,7 +24,7 @@ use flockwork_io::http_connection::{self, HeaderLimits};
 const MAX_CONNECTIONS: usize = 64;
 
 /// Answers on `listeners` with the present `cause`, until the future is dropped.
-pub fn answer_while_waiting(listeners: &[TcpListener], cause: watch::Receiver<String>) -> BoxFuture<'_, Infallible> {
+pub fn answer_while_waiting(listeners: &[TcpListener], cause: watch::Receiver<String>) -> BoxFuture<'_, !> {
     Box::pin(async move {
         let mut connections: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         loop {
@@ -58,7 +56,7 @@ async fn serve(socket: TcpStream, cause: String) {
     let _ = timeout(limits.timeout, serving).await;
 }
 
-async fn answer(request: Request, cause: String) -> Result<Response, Infallible> {
+async fn answer(request: Request, cause: String) -> Result<Response, !> {
     let mut response = if request.uri().path() == "/livez" {
         Json(LiveView { alive: true }).into_response()
     } else {

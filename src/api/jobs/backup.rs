@@ -1,7 +1,6 @@
 //! Handles requests that export the unfinished work of the cluster, and import it.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
@@ -61,7 +60,7 @@ pub(crate) async fn export(State(app): State<App>, _: NoQuery) -> Result<Respons
         let exporting = flockwork_node::export::export(app.handle().clone(), app.files(), sender);
         app.stop().run_until_cancelled(exporting).await;
     });
-    let parts = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok::<Bytes, Infallible>);
+    let parts = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok::<Bytes, !>);
     let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
     Ok((headers, Body::from_stream(parts)).into_response())
 }

@@ -4,7 +4,6 @@
 //! - A client that reconnects or reads too slowly gets the event `lagged`. It should then read the state again.
 //! - A quiet stream sends a comment every 10 seconds, so that the client sees that the connection still works.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::extract::State;
@@ -242,5 +241,5 @@ pub(super) fn with_json(event: SseEvent, data: &impl Serialize) -> SseEvent {
 }
 
 fn event_stream(events: impl Stream<Item = SseEvent> + Send + 'static) -> Response {
-    Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new().interval(HEARTBEAT_INTERVAL)).into_response()
+    Sse::new(events.map(Ok::<_, !>)).keep_alive(KeepAlive::new().interval(HEARTBEAT_INTERVAL)).into_response()
 }

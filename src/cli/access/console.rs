@@ -5,7 +5,6 @@
 //! - A page can set neither `Host` nor `Origin`. They keep out the pages of other sites, also if the secret has leaked.
 //! - Each request goes to any node that answers. The page itself opens a broken stream again.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -118,7 +117,7 @@ async fn serve(socket: TcpStream, exchanges: mpsc::Sender<Exchange>) {
             let _ = exchanges.send((request, sender)).await;
             let mut response = response.await.unwrap_or_else(|_| StatusCode::BAD_GATEWAY.into_response());
             response.headers_mut().insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         }
         .boxed()
     };

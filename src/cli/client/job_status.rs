@@ -30,7 +30,7 @@ pub(crate) async fn show_status(
     id: ObjectId,
     bar: Option<&indicatif::ProgressBar>,
     mut shown_reason: Option<String>,
-) -> std::convert::Infallible {
+) -> ! {
     let mut style = indicatif::ProgressStyle::with_template("{wide_bar} {percent}% {msg}, {elapsed}").ok();
     let mut shown_fault = None;
     let mut polls_until_question = Some(FIRST_QUESTION);

@@ -265,7 +265,7 @@ impl Client {
         Box::pin(self.try_addresses(request, async move |base| {
             let response = tokio::select! {
                 response = self.send(base, request, Some(request.timeout())) => response?,
-                never = slow_notice::show(), if request.is_patient => match never {},
+                never = slow_notice::show(), if request.is_patient => never,
             };
             let status = response.status();
             node_clock::handle_answer(response.headers());

@@ -1,6 +1,5 @@
 //! A spinner tells the user of a terminal why a submit takes long.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -15,7 +14,7 @@ const MESSAGE: &str = "waiting for the replicas: a disk, link or CPU is busy";
 static LINE: Mutex<()> = Mutex::const_new(());
 
 /// Never returns. The spinner appears after a delay, and vanishes when the future is dropped.
-pub(super) async fn show() -> Infallible {
+pub(super) async fn show() -> ! {
     tokio::time::sleep(STALL_TIMEOUT).await;
     let _line = LINE.lock().await;
     let spinner = add_bar(ProgressBar::new_spinner().with_message(MESSAGE));

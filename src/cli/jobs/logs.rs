@@ -320,7 +320,7 @@ async fn logs_of(
                 reader.keep_to_one_run(args.failed_output);
             }
             let job = tokio::select! {
-                never = show_status(client, id, None, None) => match never {},
+                never = show_status(client, id, None, None) => never,
                 job = reader.follow() => job?,
             };
             reader.incomplete(job.representative_attempt().map(|attempt| attempt.number))

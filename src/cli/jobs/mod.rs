@@ -468,7 +468,7 @@ async fn wait_with_status(
         note(&format!("{} is a schedule, which ends when it is cancelled", job.short_id()));
     }
     tokio::select! {
-        never = show_status(client, only, None, None), if job.tasks.is_none() => match never {},
+        never = show_status(client, only, None, None), if job.tasks.is_none() => never,
         jobs = waiting => jobs,
     }
 }

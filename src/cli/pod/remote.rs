@@ -3,8 +3,6 @@
 //! - The command gets the streams, the signals and the variables of this process, which ends with its exit code.
 //! - `inheritance` adapts the variables and paths to the other rank.
 
-use std::convert::Infallible;
-
 use super::inheritance::Inheritance;
 use flockwork_io::tunnel::{Message, PROTOCOL, Tunnel};
 use reqwest::StatusCode;
@@ -44,7 +42,7 @@ async fn run(host: &str, after_cd: &str, program: &str, arguments: Vec<String>) 
     let Tunnel { sender, receiver } = Tunnel::over(response.upgrade().await.map_err(unreachable)?);
     let input = async {
         sender.send_all(tokio::io::stdin()).await;
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
     let pass_signals = async {
         loop {
@@ -53,7 +51,7 @@ async fn run(host: &str, after_cd: &str, program: &str, arguments: Vec<String>) 
     };
     tokio::select! {
         code = show_output(receiver, false) => code,
-        never = input => match never {},
+        never = input => never,
         never = pass_signals => never,
     }
 }

@@ -137,7 +137,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on
         on_sigterm.watch(&[id]);
         tokio::select! {
             code = Box::pin(follow(session, &client, outcome, failed_output, ctrl_c, &mut ended)) => code,
-            _ = termination.next(), if on_sigterm == OnSigterm::Cancel => match cancel_and_die(&client, id).await {},
+            _ = termination.next(), if on_sigterm == OnSigterm::Cancel => cancel_and_die(&client, id).await,
         }
     };
     match waited {
@@ -186,7 +186,7 @@ async fn follow(
     }
     let bar = reader.spinner.clone();
     tokio::select! {
-        never = show_status(client, id, bar.as_ref(), outcome.warning().map(str::to_owned)) => match never {},
+        never = show_status(client, id, bar.as_ref(), outcome.warning().map(str::to_owned)) => never,
         ended = reader.follow() => match ended {
             Ok(job) => {
                 let job = ended_job.insert(job);

@@ -65,7 +65,7 @@ impl OnSigterm {
     }
 }
 
-pub(super) async fn cancel_and_die(client: &Client, job: ObjectId) -> std::convert::Infallible {
+pub(super) async fn cancel_and_die(client: &Client, job: ObjectId) -> ! {
     let id = short_id(job);
     let cancelling = async { client.cancel(job, Some("SIGTERM")).await };
     die(match tokio::time::timeout(CANCEL_TIMEOUT, cancelling).await {

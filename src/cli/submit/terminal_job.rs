@@ -35,11 +35,11 @@ pub(super) async fn attach(
     spinner.enable_steady_tick(Duration::from_millis(120));
     let started = tokio::select! {
         started = await_start(client, id) => Some(started),
-        never = show_status(client, id, Some(&spinner).filter(|bar| !bar.is_hidden()), None) => match never {},
+        never = show_status(client, id, Some(&spinner).filter(|bar| !bar.is_hidden()), None) => never,
         () = ctrl_c.pressed() => None,
         _ = termination.next() => {
             spinner.finish_and_clear();
-            match cancel_and_die(client, id).await {}
+            cancel_and_die(client, id).await
         }
     };
     spinner.finish_and_clear();

@@ -1,7 +1,5 @@
 //! Connects the standard streams of this program to the process at the far end of a tunnel.
 
-use std::convert::Infallible;
-
 use flockwork_io::tunnel::{Message, Tunnel, TunnelReceiver, TunnelSender};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -53,7 +51,7 @@ pub(crate) async fn connect(Tunnel { sender, receiver }: Tunnel, streams: Stream
     let ending = tokio::select! {
         code = show_output(receiver, raw.is_some()) => code.map(Ending::Exited),
         () = input => Err(Failure::new(Kind::Disconnected, "the connection to the job was closed")),
-        never = send_sizes(&sender, resized), if streams.has_terminal => match never {},
+        never = send_sizes(&sender, resized), if streams.has_terminal => never,
         _ = interrupt.recv() => Ok(Ending::Interrupted(130)),
         _ = terminate.recv() => Ok(Ending::Interrupted(143)),
     };
@@ -74,7 +72,7 @@ async fn send_keys(sender: &TunnelSender) {
     }
 }
 
-async fn send_sizes(sender: &TunnelSender, mut resized: Signal) -> Infallible {
+async fn send_sizes(sender: &TunnelSender, mut resized: Signal) -> ! {
     loop {
         sender.send(Message::Resize(window_size())).await;
         resized.recv().await;

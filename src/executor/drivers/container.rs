@@ -32,8 +32,8 @@ use bollard::models::{
     ContainerCreateBody, HealthConfig, HostConfig, HostConfigLogConfig, Mount, MountType, ResourcesUlimits,
 };
 use bollard::query_parameters::{
-    AttachContainerOptions, CreateContainerOptions, CreateImageOptions, InspectContainerOptions, StartContainerOptions,
-    WaitContainerOptions,
+    AttachContainerOptions, CreateContainerOptions, CreateImageOptions, InspectContainerOptions, InspectImageOptions,
+    StartContainerOptions, WaitContainerOptions,
 };
 use futures_util::{Stream, StreamExt};
 use rustix::process::Signal;
@@ -247,7 +247,7 @@ impl Container<'_> {
     /// Pulls the image if the pull policy requires it.
     async fn fetch_image(&self, pod: &Pod, spec: &Spec, isolation: Isolation) -> Result<(), PodEnd> {
         let image = spec.image.as_deref().unwrap_or_default();
-        let is_there = match call(self.client.inspect_image(image)).await {
+        let is_there = match call(self.client.inspect_image(image, None::<InspectImageOptions>)).await {
             Ok(_) => true,
             Err(error) if status_of(&error) == Some(404) => false,
             Err(error) => return Err(self.failure(pod, &error)),
@@ -292,7 +292,7 @@ impl Container<'_> {
         let mut watching = std::pin::pin!(async {
             let group = if pod.sandbox.isolation() >= Isolation::Apart { self.open_cgroup().await } else { None };
             let _watched = group.map(|group| self.core.sandboxing.monitor.watch(start.key.job, pod, group));
-            container_activity::keep_sampling(&self.client, &self.name, &pod.activity).await
+            container_activity::keep_sampling(&self.client, &self.name, &pod.activity).await;
         });
         let AttachContainerResults { output, input } = attached;
         let mut outputs = store_output(output, pod);
@@ -331,7 +331,7 @@ impl Container<'_> {
                         releasing = Some(AbortOnDropHandle::new(self.core.tasks.spawn(release)));
                     }
                 }
-                never = &mut watching => match never {},
+                never = &mut watching => never,
                 () = &mut hanging, if !is_killed => {
                     pod.add_note(Note::new(NoteKind::EndReason, oom_kills::HUNG_VICTIM));
                     (ending, is_killed) = (Some(self.start_stop_step(StopStep::Kill)), true);

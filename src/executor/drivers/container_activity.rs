@@ -1,6 +1,5 @@
 //! Asks Docker what a running container uses, because the node may be unable to see its processes.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bollard::models::ContainerStatsResponse;
@@ -14,7 +13,7 @@ use crate::supervision::activity::{Activity, MIN_PERIOD};
 pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples the container until the future is dropped. If Docker gives no figures, the earlier sample stays the newest.
-pub(super) async fn keep_sampling(client: &bollard::Docker, name: &str, activity: &Activity) -> Infallible {
+pub(super) async fn keep_sampling(client: &bollard::Docker, name: &str, activity: &Activity) -> ! {
     let mut interval = MIN_PERIOD * 2;
     loop {
         tokio::time::sleep(interval).await;

@@ -8,6 +8,7 @@
 //!
 //! If the node is too late, Podman kills the container. So a stop never looks like a success.
 
+use bollard::query_parameters::InspectImageOptions;
 use std::path::Path;
 use std::time::Duration;
 
@@ -44,7 +45,10 @@ pub(super) async fn wait_for_stop(socket: Option<&Path>, name: &str) {
 
 /// Lets a held stop reach the job. Runs until it is dropped.
 pub(super) async fn release_stop(client: bollard::Docker, name: String, image: String) {
-    let of_image = call(client.inspect_image(&image)).await.ok().and_then(|image| image.config?.stop_signal);
+    let of_image = call(client.inspect_image(&image, None::<InspectImageOptions>))
+        .await
+        .ok()
+        .and_then(|image| image.config?.stop_signal);
     let stop_signal = of_image.as_deref().filter(|signal| !signal.is_empty()).unwrap_or("SIGTERM");
     let log = |error: Error| debug!(name, error = %error_text(&error), "cannot pass a stop on to a container");
     container_stop::send(&client, &name, stop_signal).await.unwrap_or_else(log);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, HostConfig, Mount, MountBindOptions, MountType};
-use bollard::query_parameters::{CreateImageOptions, WaitContainerOptions};
+use bollard::query_parameters::{CreateImageOptions, InspectImageOptions, WaitContainerOptions};
 use bytes::Bytes;
 use futures_util::StreamExt;
 
@@ -60,7 +60,7 @@ pub(super) async fn run(
 
 async fn import_image(client: &bollard::Docker) -> Result<(), Error> {
     let _turn = IMPORT.lock().await;
-    if client.inspect_image(IMAGE).await.is_ok() {
+    if client.inspect_image(IMAGE, None::<InspectImageOptions>).await.is_ok() {
         return Ok(());
     }
     let options = CreateImageOptions {

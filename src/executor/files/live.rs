@@ -3,7 +3,6 @@
 //! - The files are recorded before their checkpoint. So the next attempt skips no work whose files are lost.
 //! - Trouble with the files never fails the checkpoint. The record then says that they are behind.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,7 +58,7 @@ impl CheckpointHook {
 }
 
 /// Stores the files of the pod for each of its checkpoints.
-pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Infallible {
+pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> ! {
     let (mut checkpoints, mut waiting) = (pod.checkpoints.lock().take(), Vec::new());
     while let Some(checkpoints) = &mut checkpoints
         && checkpoints.recv_many(&mut waiting, usize::MAX).await > 0

@@ -9,7 +9,6 @@
 //!
 //! The node stores the log tail with the job. Each log tail replaces the previous one.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +31,7 @@ const FILES_DELAY: Duration = Duration::from_secs(1);
 const MAX_UPLOAD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reports the log tail whenever it is due. Runs until it is dropped.
-pub(crate) async fn keep_uploading(log: &Arc<AttemptLog>, report: impl Fn(PodReport)) -> Infallible {
+pub(crate) async fn keep_uploading(log: &Arc<AttemptLog>, report: impl Fn(PodReport)) -> ! {
     let mut reported = [0, 0];
     let mut interval = UploadInterval::default();
     log.grows_beyond(reported).await;

@@ -4,7 +4,6 @@
 //!   free, lock, log or panic.
 //! - The node prepares all values and files for the steps before it creates the process.
 
-use std::convert::Infallible;
 use std::ffi::{CStr, CString};
 use std::fs;
 use std::io;
@@ -133,7 +132,7 @@ impl StartSteps {
     }
 
     /// Takes all steps, in the new process.
-    fn run(&self, birth: Birth, streams: &[OwnedFd; 3], program: &Program) -> io::Result<Infallible> {
+    fn run(&self, birth: Birth, streams: &[OwnedFd; 3], program: &Program) -> io::Result<!> {
         let is_apart = self.isolation >= Isolation::Apart;
         set_standard_streams(streams)?;
         // Another user begins in a directory that every user may enter. Otherwise the job could use that of the node, as

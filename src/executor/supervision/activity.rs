@@ -218,7 +218,7 @@ impl History {
             _ => self.points.push(point),
         }
         if self.points.len() == MAX_SAMPLES {
-            self.points = self.points.chunks_exact(2).map(|pair| pair[0].joined_with(pair[1])).collect();
+            self.points = self.points.as_chunks().0.iter().map(|&[first, second]| first.joined_with(second)).collect();
             self.period_ms = at_ms / self.points.len() as u64;
         }
     }

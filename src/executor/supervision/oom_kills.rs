@@ -10,7 +10,6 @@
 //! Memory can run out between two regular samples, so all pods take another one whenever the free memory has fallen.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -122,7 +121,7 @@ impl MemoryWatch {
 }
 
 /// Waits for this pod's turn, and then watches for all pods until the future is dropped.
-pub(super) async fn keep_watching(core: &Arc<Core>) -> Infallible {
+pub(super) async fn keep_watching(core: &Arc<Core>) -> ! {
     let watch = &core.cgroups.oom_kills;
     // Most short pods end before this.
     tokio::time::sleep(FIRST_SAMPLE).await;

@@ -75,9 +75,9 @@ pub(crate) async fn run_pod(
         tokio::select! {
             biased;
             end = running => end,
-            never = files::live::keep_storing(&core, &pod, key) => match never {},
-            never = log_tail_upload::keep_uploading(&pod.log, report) => match never {},
-            never = service_checks::keep_checking(&pod, key, core.config.address, &spec.serve, report) => match never {},
+            never = files::live::keep_storing(&core, &pod, key) => never,
+            never = log_tail_upload::keep_uploading(&pod.log, report) => never,
+            never = service_checks::keep_checking(&pod, key, core.config.address, &spec.serve, report) => never,
         }
     };
     crash_points::pass(CrashPoint::Exit);

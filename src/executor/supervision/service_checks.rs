@@ -4,7 +4,6 @@
 //!   is not healthy, unless the whole cluster runs on loopback.
 //! - The first report says which services the pod offers. It comes as soon as the pod runs.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -33,9 +32,9 @@ pub(crate) async fn keep_checking(
     host: IpAddr,
     services: &[Service],
     report: impl Fn(PodReport),
-) -> Infallible {
+) -> ! {
     if services.is_empty() {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let (mut reported, mut interval) = (Vec::new(), START_INTERVAL);
     loop {

@@ -79,7 +79,7 @@ impl MemorySamples {
         while !(pod.facts.out_of_memory.get().is_some() && pod.activity.seems_hung()) {
             tokio::select! {
                 biased;
-                never = &mut watching => match never {},
+                never = &mut watching => never,
                 () = tokio::time::sleep(interval) => {
                     interval = (interval * 2).min(Duration::from_secs(1)).max(interval + interval / 8).min(MAX_SAMPLE_INTERVAL);
                 }

@@ -2,7 +2,6 @@
 //!
 //! The stream and the handler are boxed, so that the program contains the large code of hyper's server only once.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -22,7 +21,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// Answers one request.
-pub type Handler = dyn Fn(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send + Sync;
+pub type Handler = dyn Fn(Request) -> BoxFuture<'static, Result<Response, !>> + Send + Sync;
 
 /// The limits for the headers of each request.
 #[derive(Debug, Clone, Copy)]

@@ -85,7 +85,7 @@ impl std::fmt::Debug for Record {
 }
 
 /// Executes `command` in this process. Returns only after a failure, and the thread may then only call this again.
-pub fn execute(command: &mut Command, record: &Record, files: &Descriptors) -> io::Result<std::convert::Infallible> {
+pub fn execute(command: &mut Command, record: &Record, files: &Descriptors) -> io::Result<!> {
     let numbers: Vec<RawFd> = files.0.iter().map(AsRawFd::as_raw_fd).collect();
     let mut content = File::from(rustix::fs::memfd_create("handover", MemfdFlags::CLOEXEC)?);
     content.write_all(&Record::new(&(numbers, record))?.0)?;

@@ -838,7 +838,7 @@ fn checkpoint(connection: &Connection, log: Log) -> rusqlite::Result<()> {
 }
 
 fn extended_code(error: &rusqlite::Error) -> Option<(ErrorCode, i32)> {
-    error.sqlite_error().map(|error| (error.code, error.extended_code))
+    error.sqlite_error().map(|error| (error.code, error.extended_code.get()))
 }
 
 /// Whether a write failed because the disk or the quota is full.

@@ -185,7 +185,7 @@ impl Array {
     fn parts(&self) -> Result<Vec<Part>, InvalidField> {
         let Some(text) = &self.range else {
             let last = self.lines.len() as u32;
-            return Ok(Some(Part { first: 1, last, step: 1 }).filter(|_| last > 0).into_iter().collect());
+            return Ok((last > 0).then_some(Part { first: 1, last, step: 1 }).into_iter().collect());
         };
         let parse = |part: &str| {
             parse_range(part.trim()).ok_or_else(|| {

@@ -1,6 +1,5 @@
 //! `Progress` measures one transfer while it runs, so that a slow node is known long before its last byte.
 
-use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Instant;
@@ -59,7 +58,7 @@ impl<'a> Progress<'a> {
         }
     }
 
-    pub(super) async fn keep_measuring(&self) -> Infallible {
+    pub(super) async fn keep_measuring(&self) -> ! {
         loop {
             self.until_slow_beside(&[]).await;
         }

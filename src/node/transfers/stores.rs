@@ -174,7 +174,7 @@ impl Transfers {
         let is_small = piece.bytes().len() < MIN_BULK_BYTES;
         let stored = tokio::select! {
             answer = connection.receive_answer() => answer.and_then(output_of::<StorePiece>),
-            never = progress.keep_measuring(), if is_small => match never {},
+            never = progress.keep_measuring(), if is_small => never,
         };
         if stored.is_err() {
             line.note_failure();

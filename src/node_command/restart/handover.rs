@@ -100,7 +100,7 @@ pub(super) fn execute(mut next: Command, carried: &Carried, old_binary: Descript
     std::process::exit(exit::FAILED.into())
 }
 
-fn execute_old(envelope: Envelope, failure: String, files: &Descriptors) -> io::Result<std::convert::Infallible> {
+fn execute_old(envelope: Envelope, failure: String, files: &Descriptors) -> io::Result<!> {
     note(&format!("going back to the old binary, because {failure}"));
     systemd::extend_timeouts();
     let mut command = Command::new(files.path(envelope.old_binary)?);

@@ -38,7 +38,8 @@ impl Terminal {
             {
             }
         });
-        Self { child: command.spawn().unwrap(), keyboard, written, screen: vt100::Parser::new(30, 200, 0) }
+        let screen = vt100::Parser::new(30.try_into().unwrap(), 200.try_into().unwrap(), 0);
+        Self { child: command.spawn().unwrap(), keyboard, written, screen }
     }
 
     /// Types `keys`, and waits until the screen shows `wanted`.

@@ -56,7 +56,8 @@ impl Terminal {
                 }
             }
         });
-        Self { child, written, screen: vt100::Parser::new(ROWS, columns, MAX_SCROLLBACK), _home: home }
+        let screen = vt100::Parser::new(ROWS.try_into().unwrap(), columns.try_into().unwrap(), MAX_SCROLLBACK);
+        Self { child, written, screen, _home: home }
     }
 
     /// Waits until the screen shows `wanted`.

@@ -99,10 +99,9 @@ impl Tally {
         }
         self.halt = Some(match rule.counted {
             Counted::Succeeded => Halt { exit_code: 0, task: None },
-            Counted::Failed | Counted::Ended => Halt {
-                exit_code: self.failures_of(self.total),
-                task: Some(task).filter(|_| hundredths_of_tasks == 100),
-            },
+            Counted::Failed | Counted::Ended => {
+                Halt { exit_code: self.failures_of(self.total), task: (hundredths_of_tasks == 100).then_some(task) }
+            }
         });
         Some(rule)
     }

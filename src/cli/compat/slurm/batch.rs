@@ -69,7 +69,7 @@ fn signal_record(signal: Signal, own_dir: &Path) -> PathBuf {
 }
 
 /// Records the signals that the whole job gets, for [`was_sent_to_job`].
-async fn record_signals(mut signals: CaughtSignals, own_dir: &Path) -> std::convert::Infallible {
+async fn record_signals(mut signals: CaughtSignals, own_dir: &Path) -> ! {
     loop {
         // Without the record, tasks only get the signal twice.
         let _ = std::fs::write(signal_record(signals.next().await, own_dir), "sent");
@@ -257,9 +257,9 @@ pub(super) async fn run() -> Outcome {
     let script = Some(child.id());
     let status = tokio::select! {
         status = reap_until(child.id()) => status?,
-        never = send_early_signal(&job, script) => match never {},
-        never = relay(|signal, receivers| _ = deliver(signal, receivers, script)) => match never {},
-        never = record_signals(signals, &own_dir) => match never {},
+        never = send_early_signal(&job, script) => never,
+        never = relay(|signal, receivers| _ = deliver(signal, receivers, script)) => never,
+        never = record_signals(signals, &own_dir) => never,
     };
     await_pipe_readers().await;
     // The directory is emptied after the attempt in any case. What the job itself left there is reported.
@@ -349,9 +349,9 @@ pub(super) fn exit_code(status: ExitStatus) -> u8 {
 }
 
 /// Sends the signal of `--signal` before the time limit. Never returns.
-async fn send_early_signal(job: &BatchJob, script: Option<u32>) -> std::convert::Infallible {
+async fn send_early_signal(job: &BatchJob, script: Option<u32>) -> ! {
     let Some(EarlySignal { signal, seconds_before, to_script }) = job.signal else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     until_before_time_limit(job.time_limit_seconds, seconds_before).await;
     let count = deliver(signal, if to_script { Receivers::Script } else { Receivers::Steps }, script);

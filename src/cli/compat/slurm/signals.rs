@@ -90,9 +90,9 @@ pub(super) async fn send(
 }
 
 /// Calls `deliver` for each request to the job that runs this program. Never returns.
-pub(super) async fn relay(deliver: impl Fn(i32, Receivers)) -> std::convert::Infallible {
+pub(super) async fn relay(deliver: impl Fn(i32, Receivers)) -> ! {
     let (Ok(dir), Ok(job_id)) = (std::env::current_dir(), std::env::var("FLOCKWORK_JOB_ID")) else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     loop {
         tokio::time::sleep(JOB_POLL_INTERVAL).await;

@@ -246,8 +246,8 @@ fn named_conda_environment(shell: &Shell, words: &[&str]) -> Option<(PathBuf, us
     }
     let (is_path, value) = named?;
     if is_path {
-        return Some((shell.dir.join(value).components().collect(), at))
-            .filter(|_| is_environment(&shell.dir.join(value)));
+        let path = shell.dir.join(value);
+        return is_environment(&path).then(|| (path.components().collect(), at));
     }
     let of_conda =
         shell.path_in("CONDA_EXE").and_then(|program| environment_of(&program)).filter(|_| tool != "micromamba");

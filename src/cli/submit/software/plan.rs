@@ -177,7 +177,7 @@ impl Plan {
             finder.add_python(package, &RecordedFile::all_in(&package.text("RECORD")), false)?;
         }
         for package in &packages {
-            let project = Some(shell.dir.as_path()).filter(|_| job.has_project);
+            let project = job.has_project.then_some(shell.dir.as_path());
             self.add_package(package, prefix, project, indexes, &mut environment, &mut finder)?;
         }
         environment.packages.edits = finder.finish()?;

@@ -228,7 +228,10 @@ fn package_from_git_becomes_a_wheel_without_the_files_of_its_installer() {
     let (file, name) = pack();
     assert!(name.ends_with("/g-1-py3-none-any.whl") && !laptop.path("cache/old").exists(), "{name}");
     let mut wheel = zip::ZipArchive::new(fs::File::open(file).unwrap()).unwrap();
-    assert_eq!(wheel.file_names().collect::<Vec<_>>(), ["g.py", "g-1.data/scripts/own", "g-1.dist-info/RECORD"]);
+    assert_eq!(
+        wheel.file_names().map(Result::unwrap).collect::<Vec<_>>(),
+        ["g.py", "g-1.data/scripts/own", "g-1.dist-info/RECORD"]
+    );
     let mut script = String::new();
     wheel.by_name("g-1.data/scripts/own").unwrap().read_to_string(&mut script).unwrap();
     assert_eq!(script, "#!python\npass\n");

@@ -13,7 +13,6 @@ mod restore;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -155,7 +154,7 @@ pub(crate) async fn save_beside(
     let end = tokio::select! {
         biased;
         end = running => end,
-        never = saver.watch() => match never {},
+        never = saver.watch() => never,
     };
     if pod.session.has_started() {
         core.storing.closed.run_until_cancelled(core.storing.first_tries.track_future(saver.save_last(&end))).await;
@@ -213,14 +212,14 @@ fn is_much_smaller(size: u64, other: u64) -> bool {
 }
 
 impl Saver<'_> {
-    async fn watch(&mut self) -> Infallible {
+    async fn watch(&mut self) -> ! {
         let pod = self.pod;
         let stopping = pod.session.stopping.run_until_cancelled(self.keep_saving());
         pod.checkpoint_path.exited.run_until_cancelled(stopping).await;
         std::future::pending().await
     }
 
-    async fn keep_saving(&mut self) -> Infallible {
+    async fn keep_saving(&mut self) -> ! {
         let mut wait = LOOK_INTERVAL;
         loop {
             sleep(wait).await;

@@ -66,7 +66,7 @@ impl Job {
 
     fn piece(&self) -> Option<BlobRef> {
         match self.submission.file.as_deref() {
-            Some(FileContent::Piece(blob)) => Some(*blob).filter(|_| !self.is_freed()),
+            Some(FileContent::Piece(blob)) => (!self.is_freed()).then_some(*blob),
             Some(FileContent::Pieces(_) | FileContent::Directory(_)) | None => None,
         }
     }
