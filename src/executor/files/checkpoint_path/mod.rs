@@ -184,6 +184,10 @@ struct State {
     /// The version at the last look, and since when it is closed.
     seen: Option<Version>,
     closed_since: Option<Instant>,
+    /// When the last finished look has begun.
+    looked_at: Option<Instant>,
+    /// The same for the last look before `seen` appeared. On a busy machine, that is seconds before `changed_at`.
+    unchanged_at: Option<Instant>,
     /// The newest version that has counted while the job ran. Its copy may still wait for `next_save_at`.
     finished: Option<Version>,
     /// The size of a much smaller version, and since when the path has about that size.
@@ -228,6 +232,7 @@ impl Saver<'_> {
             }
             let begun = Instant::now();
             let is_due = self.is_due().await;
+            self.state.looked_at = Some(begun);
             wait = (begun.elapsed() * WAIT_FACTOR).clamp(LOOK_INTERVAL, DOUBT_TIME);
             let outcome = if matches!(is_due, Ok(true)) { self.save().await } else { is_due.map(drop) };
             self.warn(outcome.err());
@@ -308,7 +313,8 @@ impl Saver<'_> {
     /// A heuristic: a log is open for appending, or has been open since well before the path has changed.
     fn is_log(&self, name: &str, entry: &Entry) -> bool {
         let since = self.state.open_since.get(&key_of(name, entry.stamp.inode()));
-        let is_old = since.is_some_and(|at| *at + SURVIVAL_TIME < self.changed_at && at.elapsed() >= QUIET_TIME);
+        let is_old =
+            since.is_some_and(|at| Some(*at + SURVIVAL_TIME) < self.state.unchanged_at && at.elapsed() >= QUIET_TIME);
         is_old || self.state.writers.of(name, entry).is_some_and(|writer| writer.appends)
     }
 
@@ -318,6 +324,7 @@ impl Saver<'_> {
             self.state.seen = Some(version.clone());
             self.state.closed_since = None;
             self.state.next_review_at = None;
+            self.state.unchanged_at = self.state.looked_at;
             self.changed_at = Instant::now();
         }
         if needs_writers || self.state.closed_since.is_none() {
