@@ -8,6 +8,7 @@
 //! - An environment that `--sync` leaves on the node is normal too, and is named once.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{LazyLock, Once};
 
 use flockwork_model::id::ObjectId;
@@ -124,8 +125,12 @@ pub(crate) fn show_missing_directory(job: &JobView) {
 /// Names the option that a job has probably lacked, if it has failed by itself in an empty directory.
 pub(crate) fn suggest_sync(job: &JobView) {
     static HINT: Once = Once::new();
-    // `--sync` sends no installed program.
-    let is_installed = job.spec.command.first().is_some_and(|program| !program.contains('/'));
+    // Of the installed programs, `--sync` sends only those of the active environment.
+    let travels = |program: &String| {
+        let mut prefixes = ["VIRTUAL_ENV", "CONDA_PREFIX"].into_iter().filter_map(std::env::var_os);
+        program.contains('/') || prefixes.any(|prefix| Path::new(&prefix).join("bin").join(program).exists())
+    };
+    let is_installed = !job.spec.command.first().is_none_or(travels);
     let has_started = job.representative_attempt().is_some_and(|attempt| attempt.started_at.is_some());
     let lacks_program = is_installed && !has_started && exit_code_for_shell(job) == 127;
     let is_other_failure =

@@ -281,7 +281,7 @@ pub(crate) async fn client_software(session: &Session, args: &ClientSoftwareArgs
     let mut sender = SoftwareSender::new(session, args.dry_run, false, Vec::new())?;
     let needs = match &args.python {
         Some(python) => Needs::of_interpreter(&sender.shell, python),
-        None => Needs::of_command(&sender.shell, &["sh".to_owned()])?,
+        None => Needs { brings_flockrun: true, ..Needs::of_command(&sender.shell, &["sh".to_owned()])? },
     };
     // The Python package tells its jobs itself where their modules are.
     let variables = ["PYTHONPATH".to_owned()].into();

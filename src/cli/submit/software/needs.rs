@@ -48,6 +48,8 @@ pub(super) struct Needs {
     pub(super) runs_uv_active: bool,
     /// The number of words of `micromamba run -n NAME`, which the job leaves out.
     pub(super) launcher_words: usize,
+    /// Whether the job comes from flockrun, which sends its own modules along.
+    pub(super) brings_flockrun: bool,
 }
 
 /// What the words of a command have shown so far.
@@ -124,7 +126,7 @@ impl Needs {
     pub(super) fn of_interpreter(shell: &Shell, python: &Path) -> Self {
         let prefix = environment_of(&shell.dir.join(python));
         let is_active = prefix.as_deref().is_some_and(|prefix| is_on_path(shell, prefix));
-        Self { prefix, is_active, names_path: true, ..Self::default() }
+        Self { prefix, is_active, names_path: true, brings_flockrun: true, ..Self::default() }
     }
 }
 

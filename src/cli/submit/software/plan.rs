@@ -17,9 +17,8 @@ use super::needs::{Needs, is_conda_base};
 use super::python::{Distribution, Origin, site_packages};
 use super::shell::{Shell, entries_of, field_of, name_of, text_of};
 use crate::output::error::Failure;
-use crate::submit::input_files::cache_dir_for;
 
-/// These come with the node or with the job.
+/// No index is asked for these. A script may import flockrun, so its modules travel as files.
 const OWN_PACKAGES: [&str; 3] = ["flockrun", "flockwork", "snakemake-executor-plugin-flockwork"];
 
 /// A venv with only these and [`OWN_PACKAGES`] exists to install flockwork.
@@ -176,9 +175,23 @@ impl Plan {
         for package in &own {
             finder.add_python(package, &RecordedFile::all_in(&package.text("RECORD")), false)?;
         }
+        let is_imported = |package: &&Distribution| {
+            package.name == "flockrun" && !needs.brings_flockrun && !matches!(package.origin(), Origin::Editable(_))
+        };
+        let mut as_files: Vec<_> = own.iter().filter(is_imported).collect();
         for package in &packages {
             let project = job.has_project.then_some(shell.dir.as_path());
-            self.add_package(package, prefix, project, indexes, &mut environment, &mut finder)?;
+            if !self.add_package(package, prefix, project, indexes, &mut environment, &mut finder)? {
+                as_files.push(package);
+            }
+        }
+        for package @ Distribution { name, info, .. } in as_files {
+            let packed =
+                (shell.cache_dir_for)(&info.with_file_name(name)).and_then(|cache| package.wheel(prefix, &cache));
+            let (file, path) =
+                packed.map_err(|error| refusal(format!("cannot pack {name}: {error}"), "install it again"))?;
+            environment.packages.wheels.push(path.clone());
+            self.files.insert(path, file);
         }
         environment.packages.edits = finder.finish()?;
         for file in stamped {
@@ -260,7 +273,7 @@ impl Plan {
         true
     }
 
-    /// `project` is the directory that the job gets.
+    /// Returns false if the installed files of the package must travel. `project` is the directory that the job gets.
     fn add_package(
         &mut self,
         package: &Distribution,
@@ -269,7 +282,7 @@ impl Plan {
         indexes: &Indexes,
         environment: &mut Environment,
         finder: &mut EditFinder<'_>,
-    ) -> Result<(), Failure> {
+    ) -> Result<bool, Failure> {
         let Distribution { name, version, info } = package;
         let origin = package.origin();
         let record = package.text("RECORD");
@@ -304,13 +317,9 @@ impl Plan {
                 fingerprint,
             });
         } else {
-            let packed = cache_dir_for(&info.with_file_name(name)).and_then(|cache| package.wheel(prefix, &cache));
-            let (file, path) =
-                packed.map_err(|error| refusal(format!("cannot pack {name}: {error}"), "install it again"))?;
-            environment.packages.wheels.push(path.clone());
-            self.files.insert(path, file);
+            return Ok(false);
         }
-        Ok(())
+        Ok(true)
     }
 }
 

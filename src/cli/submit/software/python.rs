@@ -125,6 +125,8 @@ impl Distribution {
             let is_of_installer = path.split_once(".dist-info/").is_some_and(|(_, file)| OF_INSTALLER.contains(&file));
             let name = match path.strip_prefix("../../../").map(|outer| (outer, outer.strip_prefix("bin/"))) {
                 _ if is_of_installer || path.contains("__pycache__/") => continue,
+                // A job gets this program from its node.
+                Some((_, Some("flockwork"))) => continue,
                 Some((_, Some(script))) if field_of(&entry_points, script).is_some() => continue,
                 Some((_, Some(script))) => format!("{stem}.data/scripts/{script}"),
                 Some((outer, None)) => format!("{stem}.data/data/{outer}"),

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use flockwork_model::spec::software::Environment;
@@ -27,7 +27,8 @@ impl Laptop {
     fn new() -> Self {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().canonicalize().unwrap().join("project");
-        let shell = Shell { dir, variables: Default::default(), cache_dir_for: |path| Ok(path.to_owned()) };
+        let cache_dir_for = |path: &Path| fs::create_dir_all(path).map(|()| path.to_owned());
+        let shell = Shell { dir, variables: Default::default(), cache_dir_for };
         let mut laptop = Self { home, shell };
         for program in ["tools/uv", "tools/micromamba", "tools/pixi", "tools/gzip", "project/.venv/bin/python"] {
             laptop.write(program, "\x7fELF");
@@ -152,7 +153,7 @@ fn path_names_an_environment_that_is_not_active() {
 }
 
 #[test]
-fn venv_lists_its_packages_and_editables_without_flockwork() {
+fn venv_lists_its_packages_and_editables_and_asks_no_index_for_flockrun() {
     let laptop = Laptop::new();
     laptop.write("sibling/pyproject.toml", "");
     laptop.install(SITE, "flockrun-0.9.0", &[]);
@@ -206,6 +207,24 @@ fn lock_names_the_only_index_of_a_package() {
     assert_eq!(laptop.indexes_of("six"), ["https://own.test/simple"]);
     laptop.write("project/uv.lock", "[[package]]\nname = \"lib\"\nsource = { editable = \"../sibling\" }\n");
     assert!(laptop.plan_with("uv run x", false).unwrap_err().message.contains("takes lib from ../sibling"));
+}
+
+#[test]
+fn script_gets_the_modules_of_flockrun_without_its_program() {
+    let laptop = Laptop::new();
+    laptop.install(SITE, "flockrun-1", &[("RECORD", "a/__init__.py,,\n../../../bin/flockwork,,\n")]);
+    let plan = laptop.plan("python");
+    let [name] = plan.manifest.environment.unwrap().packages.wheels.try_into().unwrap();
+    let wheel = zip::ZipArchive::new(fs::File::open(&plan.files[&name]).unwrap()).unwrap();
+    assert_eq!(
+        wheel.file_names().map(Result::unwrap).collect::<Vec<_>>(),
+        ["a/__init__.py", "flockrun-1.dist-info/RECORD"]
+    );
+
+    let of_executor = Needs::of_interpreter(&laptop.shell, ".venv/bin/python".as_ref());
+    let job = JobTraits { has_project: true, has_gpus: false, variables: Default::default() };
+    let plan = Plan::new(&laptop.shell, &of_executor, &job).unwrap();
+    assert!(plan.manifest.environment.unwrap().packages.wheels.is_empty());
 }
 
 #[test]
