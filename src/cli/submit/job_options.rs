@@ -468,6 +468,15 @@ impl JobOptions {
             let hint = "--restart alone starts the job again after any end, and --retries N only after a failure";
             return Err(Failure::usage(format!("--restart takes no value, such as `{policy}`")).with_hint(hint));
         }
+        // The options after such a word would become its arguments.
+        let is_directory = |word: &&String| (word.contains('/') || word.starts_with('.')) && Path::new(word).is_dir();
+        if (self.project || self.sync)
+            && let Some(dir) = command.first().filter(is_directory)
+        {
+            let option = if self.sync { "--sync" } else { "--project" };
+            return Err(Failure::usage(format!("{option} takes no value, such as `{dir}`"))
+                .with_hint("it sends the current directory, so change to the one that the job needs"));
+        }
         let durability = match self.durability.as_str() {
             "one" => Durability::One,
             "all" => Durability::All,

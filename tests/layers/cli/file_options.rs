@@ -84,6 +84,18 @@ fn line_is_the_last_argument_unless_it_says_where_the_task_runs() {
 }
 
 #[test]
+fn directory_after_project_or_sync_is_refused() {
+    for (arguments, complaint) in [
+        ("--project . --wait -- true", "--project takes no value, such as `.`"),
+        ("--sync code/ --array 1-3 -- true", "--sync takes no value, such as `code/`"),
+    ] {
+        let error = specs(&[("code/a", "")], arguments).unwrap_err();
+        assert!(error.contains(complaint), "{error}");
+    }
+    assert_eq!(specs(&[("test/a", "")], "--sync -- test -e a").unwrap()[0]["command"][0], "test");
+}
+
+#[test]
 fn braces_stay_in_a_job_without_tasks() {
     let [spec] = specs(&[], "-e CONFIG={} --cwd /{} -- find -exec {} {braces} ;").unwrap().try_into().unwrap();
     assert_eq!((&spec["env"]["CONFIG"], &spec["cwd"]), (&json!("{}"), &json!("/{}")));
