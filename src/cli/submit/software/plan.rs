@@ -169,16 +169,16 @@ impl Plan {
             self.add_conda(&conda, prefix, job, &mut environment);
             stamped.extend(conda.records.into_keys());
         }
-        if is_venv || !packages.is_empty() {
+        let is_imported = |package: &&Distribution| {
+            package.name == "flockrun" && !needs.brings_flockrun && !matches!(package.origin(), Origin::Editable(_))
+        };
+        let mut as_files: Vec<_> = own.iter().filter(is_imported).collect();
+        if is_venv || !packages.is_empty() || !as_files.is_empty() {
             self.require_tool(shell, "uv", &tool_dirs);
         }
         for package in &own {
             finder.add_python(package, &RecordedFile::all_in(&package.text("RECORD")), false)?;
         }
-        let is_imported = |package: &&Distribution| {
-            package.name == "flockrun" && !needs.brings_flockrun && !matches!(package.origin(), Origin::Editable(_))
-        };
-        let mut as_files: Vec<_> = own.iter().filter(is_imported).collect();
         for package in &packages {
             let project = job.has_project.then_some(shell.dir.as_path());
             if !self.add_package(package, prefix, project, indexes, &mut environment, &mut finder)? {
