@@ -159,7 +159,8 @@ def executor(laptop: Machine, hosts: Hosts, _: Index) -> None:
     assert [values for _, *values in results] == [["0", "c"], ["2", "c"], ["4", "c"]], lines
     assert all(host in hosts for host, *_ in results), lines
     assert all(f"working on {number}" in lines for number in range(3)), lines
-    script = "source .venv/bin/activate; flockwork run {} -- python -c 'import flockrun; print(flockrun.load_checkpoint(7))'"
+    code = "import flockrun; print(flockrun.load_checkpoint(7))"
+    script = f"source .venv/bin/activate; flockwork run {{}} -- python -c '{code}'"
     assert laptop.run(f"cd executor; {script.format('--sync')}").stdout == "7\n"
     assert "hint: --sync sends" in laptop.run(f"cd executor; {script.format('')}", expect=None).stderr
 
