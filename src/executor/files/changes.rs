@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, open_dir};
 use super::kept_trees::Entry;
-use super::search::{Links, Outputs, find_among_inputs};
+use super::search::{Links, Outputs, changed, find_among_inputs};
 use crate::software::SetupTime;
 use flockwork_io::file_version::{FileVersion, STAMP_TICK, is_in_memory};
 use flockwork_io::private;
@@ -152,6 +152,7 @@ impl Snapshot {
         let changed_data = self.changes_in_data(dir, view, stop)?;
         outputs.files.extend(changed_data.files);
         outputs.links.extend(changed_data.links);
+        outputs.directory_changed = outputs.directory_changed.max(changed_data.directory_changed);
         outputs.check_count(MAX_TREE_FILES)
     }
 
@@ -211,17 +212,20 @@ impl Snapshot {
 
 /// Waits until the clock of the file system has advanced, for at most [`STAMP_TICK`]. Since Linux 6.13 it does so at once. Blocks.
 fn await_next_tick(dir: &Path) -> io::Result<()> {
-    let mode = dir.metadata()?.permissions();
-    let read_clock =
-        || fs::set_permissions(dir, mode.clone()).and_then(|()| dir.metadata()).map(|dir| FileVersion::of(&dir));
-    let first = read_clock()?;
+    let first = read_clock(dir)?;
     for _ in 0..STAMP_TICK.as_millis() {
-        if read_clock()? != first {
+        if read_clock(dir)? != first {
             break;
         }
         std::thread::sleep(Duration::from_millis(1));
     }
     Ok(())
+}
+
+/// The time of the file system of `dir`, in nanoseconds since 1970. A file server has a clock of its own. Blocks.
+pub(super) fn read_clock(dir: &Path) -> io::Result<i64> {
+    fs::set_permissions(dir, dir.metadata()?.permissions())?;
+    Ok(changed(&rustix::fs::stat(dir)?))
 }
 
 fn is_environment(dir: &Path, exists: impl Fn(&Path) -> bool) -> bool {

@@ -16,7 +16,7 @@ use std::sync::LazyLock;
 
 use globset::GlobBuilder;
 use regex::bytes::{RegexSet, RegexSetBuilder};
-use rustix::fs::{AtFlags, Dir, FileType, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Dir, FileType, OFlags, ResolveFlags, Stat};
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
@@ -70,6 +70,9 @@ pub(super) struct Outputs {
     pub(super) deleted: Vec<String>,
     /// The environments that it has created, of which nothing is kept.
     pub(super) environments: Vec<String>,
+    /// The last change of a directory that can have matches, in nanoseconds since 1970. If that lies within the search, a
+    /// file may have moved from an unread directory into one that was read already.
+    pub(super) directory_changed: i64,
 }
 
 /// Whether links are followed when a file is opened. They never lead out of the working directory.
@@ -201,6 +204,7 @@ impl Outputs {
         self.links.extend(all.links);
         self.directories.extend(all.directories);
         self.has_changes = true;
+        self.directory_changed = self.directory_changed.max(all.directory_changed);
         self.closed.extend(all.closed);
         self.left_out.extend(all.left_out);
         self.left_out.sort();
@@ -331,20 +335,11 @@ fn find(
     // The directories to read, whether all entries in them match, and whether a link leads to them.
     let mut unread = vec![(PathBuf::new(), automaton.is_match(b""), Links::Refuse)];
     while let Some((below, all_match, links)) = unread.pop() {
-        let opened = open_subdirectory(&top, &below, view, links);
+        let mut opened = open_subdirectory(&top, &below, view, links);
         if opened.is_none() {
             found.closed.push(below.clone());
         }
-        if all_match
-            && !below.as_os_str().is_empty()
-            && let Some(name) = found.text_of(&below)
-        {
-            match opened.as_ref().and_then(|dir| dir.stat().ok()) {
-                Some(directory) => found.directories.push((name, directory.st_mode)),
-                None => found.left_out.push(LeftOut::new(below.display(), "a directory that cannot be read")),
-            }
-        }
-        for (name, kind) in entries_of(opened) {
+        for (name, kind) in entries_of(opened.as_mut()) {
             let path = below.join(name);
             seen += path.as_os_str().len();
             if seen > max_files * SEEN_BYTES_PER_FILE {
@@ -376,11 +371,30 @@ fn find(
             }
             found.check_count(max_files)?;
         }
+        let directory = opened.and_then(|dir| dir.stat().ok());
+        let changed = directory.as_ref().map_or(0, changed);
+        if changed > found.directory_changed && patterns.iter().any(|pattern| may_have_match(&below, pattern)) {
+            found.directory_changed = changed;
+        }
+        if all_match
+            && !below.as_os_str().is_empty()
+            && let Some(name) = found.text_of(&below)
+        {
+            match directory {
+                Some(directory) => found.directories.push((name, directory.st_mode)),
+                None => found.left_out.push(LeftOut::new(below.display(), "a directory that cannot be read")),
+            }
+        }
         found.check_count(max_files)?;
     }
     let unmatched = patterns.iter().enumerate().filter(|(at, _)| !matched.contains(at));
     found.unmatched = unmatched.map(|(_, pattern)| pattern.clone()).collect();
     Ok(found)
+}
+
+/// The ctime, in nanoseconds since 1970.
+pub(super) fn changed(found: &Stat) -> i64 {
+    found.st_ctime.saturating_mul(1_000_000_000).saturating_add_unsigned(found.st_ctime_nsec)
 }
 
 /// Whether a pattern spells this link, and the link leads to a directory that is not kept under its own name.
@@ -426,7 +440,7 @@ fn open_subdirectory(top: &OwnedFd, below: &Path, view: &View, links: Links) -> 
 }
 
 /// Returns the names and types of the entries of a directory.
-fn entries_of(mut dir: Option<Dir>) -> impl Iterator<Item = (OsString, FileType)> {
+fn entries_of(mut dir: Option<&mut Dir>) -> impl Iterator<Item = (OsString, FileType)> {
     let entries = std::iter::from_fn(move || {
         let dir = dir.as_mut()?;
         let entry = dir.read()?.ok()?;
@@ -503,6 +517,17 @@ mod tests {
         assert_eq!(found(dir.path(), &["**/*.png"]), ["plots/a.png", "plots/old/b.png"]);
         assert_eq!(found(dir.path(), &["plots", "*.txt"]), ["log.txt", "plots/a.png", "plots/old/b.png"]);
         assert!(found(dir.path(), &["none*"]).is_empty());
+    }
+
+    #[test]
+    fn file_that_leaves_an_unread_directory_leaves_a_newer_time() {
+        let dir = dir_with(&["inner/token"]);
+        let before = search(dir.path(), &["**"]).directory_changed;
+        std::thread::sleep(flockwork_io::file_version::STAMP_TICK);
+        let mut removes = |_: &Path| fs::remove_file(dir.path().join("inner/token")).is_ok();
+        let found = find_all(dir.path(), &View::OfNode, &mut removes, &CancellationToken::new()).unwrap();
+        assert!(found.files.is_empty() && found.directory_changed > before);
+        assert!(search(dir.path(), &["other/*"]).directory_changed <= before);
     }
 
     #[test]

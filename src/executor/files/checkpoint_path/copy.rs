@@ -138,7 +138,7 @@ impl LocalCopy {
     pub(super) fn compare(&mut self, moment: &Moment, later: &Moment) {
         let (before, after) = (&moment.kept, &later.kept);
         self.is_spoiled |= moment.version != later.version || before.links != after.links;
-        self.is_spoiled |= before.deleted != after.deleted;
+        self.is_spoiled |= before.deleted != after.deleted || moment.may_miss_files;
         for (name, entry) in &before.files {
             match after.files.get(name) {
                 Some(now) if now == entry => {}
@@ -146,10 +146,10 @@ impl LocalCopy {
                 Some(_) | None => self.is_spoiled = true,
             }
         }
-        // A new file comes after the moment. An old one with a new name may have been moved past the search.
+        // A new file comes after the moment, unless the moment has a later write to another file.
         let newest = moment.files().map(|(_, entry)| entry.modified).max().unwrap_or_default();
         self.is_spoiled |=
-            after.files.iter().any(|(name, now)| !before.files.contains_key(name) && now.modified < newest);
+            after.files.iter().any(|(name, now)| !before.files.contains_key(name) && now.modified <= newest);
     }
 
     /// Whether a write may be under way that only a pause reveals.

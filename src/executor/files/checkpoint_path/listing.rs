@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Obstacle;
 use crate::files::access::{View, with_rights_of};
+use crate::files::changes::read_clock;
 use crate::files::outputs::{Opener, Stamp, modified, search};
 use crate::files::search::{Links, Outputs, find_all, relative_target};
 use crate::files::work_dirs::WorkDir;
@@ -152,6 +153,8 @@ pub(super) struct Moment {
     pub(super) version: Version,
     /// The entries that the job would leave now, without its unchanged inputs.
     pub(super) kept: Listing,
+    /// Whether a directory has changed during the listing, which may therefore lack a file that was being moved.
+    pub(super) may_miss_files: bool,
 }
 
 impl Moment {
@@ -205,20 +208,27 @@ impl Place {
 
     /// Lists the path first, so that no log is behind it.
     pub(super) async fn moment(&self, pod: &Pod) -> Result<Moment, Obstacle> {
+        let work_dir = self.work_dir.clone();
+        let begun_at = with_rights_of(None, move || read_clock(&work_dir)).await?;
         let version = self.version().await?;
         // A further directory is `TMPDIR`, which no attempt gets back.
         let found = search(pod).await?.into_iter().next().map(|(_, found)| found).unwrap_or_default();
         let inputs = pod.outputs.inputs.get().cloned().unwrap_or_default();
-        self.with_job_rights(move |place| place.list_kept(version, found, &inputs)).await
+        let may_miss_files = found.directory_changed >= begun_at;
+        let list = move |place: &Self| {
+            let kept = place.list_kept(&version, found, &inputs)?;
+            Ok(Moment { version, kept, may_miss_files })
+        };
+        self.with_job_rights(list).await
     }
 
     /// `inputs` are those that match `files_out`. Blocks.
     fn list_kept(
         &self,
-        version: Version,
+        version: &Version,
         mut found: Outputs,
         inputs: &BTreeMap<String, Stamp>,
-    ) -> Result<Moment, Obstacle> {
+    ) -> Result<Listing, Obstacle> {
         if let Some(reason) = found.bad_name.take() {
             return Err(Obstacle::Other(reason));
         }
@@ -232,7 +242,7 @@ impl Place {
         // After `retry --resume`, an old input must not replace the corrected one.
         kept.files.retain(|name, entry| inputs.get(name) != Some(&entry.stamp));
         kept.deleted.extend(inputs.keys().filter(|name| self.own.join(name).symlink_metadata().is_err()).cloned());
-        Ok(Moment { version, kept })
+        Ok(kept)
     }
 
     /// Blocks.
