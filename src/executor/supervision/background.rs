@@ -17,6 +17,9 @@ const CLOSING_WORDS: [&str; 4] = ["done", "fi", "esac", "}"];
 
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
+/// Ends the search in a script that runs itself.
+const MAX_NESTING: usize = 16;
+
 /// For a pod that has left processes: whether its last command was one of them.
 pub(super) async fn was_last_command_killed(pod: &Pod) -> bool {
     let command = pod.spec().command.clone();
@@ -24,20 +27,23 @@ pub(super) async fn was_last_command_killed(pod: &Pod) -> bool {
     with_rights_of(pod.sandbox.rights(), move || Ok(ends_in_background(&command, &dir))).await.unwrap_or(false)
 }
 
-/// Judges the shell lines in `command`, and the script file that it or their last command runs. Blocks.
+/// Judges the shell lines in `command`, and the script file that it runs. Blocks.
 fn ends_in_background(command: &[String], dir: &Path) -> bool {
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
-    file_ends_in_background(&words, dir).unwrap_or(false)
-        || scripts_in(command).any(|(shell, at)| {
-            let tokens = tokens_of(&command[at]);
-            let last = tokens.rsplit(|token| [";", "\n", "&&", "&"].contains(token)).find(|words| !words.is_empty());
-            is_last_in_background(&command[at], is_dash(shell))
-                || last.and_then(|words| file_ends_in_background(words, dir)).unwrap_or(false)
-        })
+    file_ends_in_background(&words, dir, MAX_NESTING).unwrap_or(false)
+        || scripts_in(command).any(|(shell, at)| script_ends_in_background(&command[at], shell, dir, MAX_NESTING))
+}
+
+/// Also judges the script file that the last command runs, and so on for `depth` files.
+fn script_ends_in_background(script: &str, shell: &str, dir: &Path, depth: usize) -> bool {
+    let tokens = tokens_of(script);
+    let last = tokens.rsplit(|token| [";", "\n", "&&", "&"].contains(token)).find(|words| !words.is_empty());
+    is_last_in_background(script, is_dash(shell))
+        || last.and_then(|words| file_ends_in_background(words, dir, depth)).unwrap_or(false)
 }
 
 /// Judges the file of `sh FILE` or `./FILE`. `None` if the words run no shell script.
-fn file_ends_in_background(words: &[&str], dir: &Path) -> Option<bool> {
+fn file_ends_in_background(words: &[&str], dir: &Path, depth: usize) -> Option<bool> {
     let shell_of = |word: &str| SHELLS.into_iter().find(|shell| Path::new(word).ends_with(shell));
     let mut operands =
         words.iter().copied().filter(|word| *word != "exec" && !word.starts_with('-') && !word.contains('='));
@@ -48,7 +54,7 @@ fn file_ends_in_background(words: &[&str], dir: &Path) -> Option<bool> {
     let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let script = io::read_to_string(File::from(file).take(MAX_SCRIPT_BYTES)).ok()?;
     let interpreter = || script.strip_prefix("#!")?.lines().next()?.split_whitespace().find_map(shell_of);
-    Some(is_last_in_background(&script, is_dash(shell_of(program).or_else(interpreter)?)))
+    Some(script_ends_in_background(&script, shell_of(program).or_else(interpreter)?, dir, depth.checked_sub(1)?))
 }
 
 fn is_dash(shell: &str) -> bool {
@@ -134,6 +140,18 @@ mod tests {
         {
             assert!(!is_last_in_background(script, true), "{script}");
         }
+    }
+
+    #[test]
+    fn last_command_is_followed_into_nested_scripts() {
+        let dir = tempfile::tempdir().unwrap();
+        let scripts =
+            [("inner", "#!/bin/sh\nwork &"), ("outer", "./inner"), ("test", "./inner; test"), ("own", "sh own")];
+        for (name, script) in scripts {
+            std::fs::write(dir.path().join(name), script).unwrap();
+        }
+        let judge = |name: &str| ends_in_background(&["sh".to_owned(), name.to_owned()], dir.path());
+        assert_eq!(["outer", "test", "own"].map(judge), [true, false, false]);
     }
 
     #[test]
