@@ -50,6 +50,7 @@ async fn output_and_exit_code_are_those_of_gnu_parallel() {
         (&["-k", "--tag", "echo x{}; printf y", ":::", "A", "B"], "A\txA\nA\tyB\txB\nB\ty\n", 0),
         (&["-k", "echo {}; exit {}", ":::", "0", "1", "2"], "0\n1\n2\n", 2),
         (&["-k", "-j1", "--halt", "soon,fail=1", "echo {}; exit {}", ":::", "0", "3", "4"], "0\n3\n", 3),
+        (&["-N0", "--halt", "now,success=1", "echo found", ":::", "1", "2", "3", "4"], "found\n", 0),
         (&["--lb", "--tag", "echo x; printf y", ":::", "A"], "A\tx\nA\ty\n", 0),
     ] {
         let result = parallel(&cluster, dir.path(), arguments).await;

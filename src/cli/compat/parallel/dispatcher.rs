@@ -6,7 +6,7 @@
 //! - **Paced**, otherwise: this program submits a task when its input has arrived, its files are stored and a slot is
 //!   free. It also applies `--delay` and `--halt`.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -100,6 +100,8 @@ struct Dispatcher<'a> {
     cleanup: CleanupLink,
     /// The number of submitted tasks that have not ended.
     running: usize,
+    /// The tasks that have ended before `--halt now` could stop them. They are reported no more than killed ones.
+    surplus: BTreeSet<u32>,
     /// The slots of ended tasks, in the order of their ends.
     free_slots: VecDeque<u32>,
     /// The slots of the other tasks. Collected tasks can have equal ones.
@@ -175,6 +177,7 @@ async fn dispatch<'a>(
         list: GrowingList::new(),
         cleanup,
         running: 0,
+        surplus: BTreeSet::new(),
         free_slots: VecDeque::new(),
         used_slots: Vec::new(),
         has_returns: false,
@@ -517,6 +520,10 @@ impl Dispatcher<'_> {
                     self.tell_cleanup(Event::Halted(task.number));
                     return Ok(());
                 }
+                if self.tally.is_surplus(state != JobState::Succeeded) {
+                    self.surplus.insert(task.number);
+                    return Ok(());
+                }
                 self.progress.iter_mut().for_each(|progress| progress.count_next(state));
                 if let Some(rule) = self.tally.count(task.number, state != JobState::Succeeded) {
                     note(&format!("--halt ends the command, because task {} has ended: {}", task.number, task.command));
@@ -525,6 +532,9 @@ impl Dispatcher<'_> {
                         cancel_all(self.client, &self.follower.open_arrays(), "--halt").await?;
                     }
                 }
+            }
+            News::Output(ended) if self.surplus.contains(&ended.task.number) => {
+                self.tell_cleanup(Event::Halted(ended.task.number));
             }
             News::Output(ended) => {
                 let number = ended.task.number;

@@ -106,6 +106,16 @@ impl Tally {
         Some(rule)
     }
 
+    /// Whether a task with this end would exceed the limit of a rule with `now`. On one machine it would have been killed.
+    pub(super) fn is_surplus(&self, has_failed: bool) -> bool {
+        let counts = |rule: HaltRule| match rule.counted {
+            Counted::Failed => has_failed,
+            Counted::Succeeded => !has_failed,
+            Counted::Ended => true,
+        };
+        self.is_halted() && self.rule.is_some_and(|rule| rule.stops_running && counts(rule))
+    }
+
     /// Takes the exit code of a task that was counted.
     pub(super) fn set_exit_code(&mut self, task: u32, exit_code: u8) {
         if let Some(halt) = self.halt.as_mut().filter(|halt| halt.task == Some(task)) {
