@@ -178,7 +178,7 @@ Examples:
   flockwork rm last
 
 This cannot be undone. An array or a flow includes its tasks and steps. \
-Files that another job uses stay, and so do uploads of the last day.";
+Files that another job uses stay, and an upload over plain HTTP stays for a day.";
 
 pub(crate) const DF: &str = "\
 Examples:
@@ -254,8 +254,8 @@ Examples:
   flockwork logs -o jsonl last           # with stream, attempt and offset";
 
 pub(crate) const FETCH: &str = "\
-The files must match the option --out of the job. Any node has them, also after
-the node that ran the job is gone.
+Any node has the files of --out and --sync, also after the node that ran the job
+is gone. Without these options, the files come from that node.
 
 Examples:
   flockwork fetch last                   # all files, into the current directory
@@ -479,7 +479,7 @@ Examples:
 pub(crate) const TRACES: &str = "\
 Examples:
   flockwork traces http://localhost:4318
-  flockwork submit --retries 1000 -- flockwork traces http://otel.example:4318
+  flockwork submit --restart -- flockwork traces http://otel.example:4318
 
 The id of a job is also the id of its trace. At its start, the command also sends the newest 1,000 jobs that have ended.
 
