@@ -38,7 +38,8 @@ def missing(source: Path, program: Path) -> set[str]:
 def documented_options(source: Path, commands: set[str]) -> Iterator[str]:
     """Returns the commands, and each option with its command if the manual shows the two together."""
     table = (source / "docs/reference/commands.md").read_text().partition("\n## ")[0]
-    yield from (f"command {name}" for name in re.findall(r"^\| `([a-z-]+)", table, re.MULTILINE))
+    first_cells = "".join(re.findall(r"^\| `[^|]*", table, re.MULTILINE))
+    yield from (f"command {name}" for name in re.findall(r"[|,] `([a-z][a-z-]*)", first_cells))
     pages = [page for page in source.glob("docs/*/*.md") if page.parent.name not in OTHER_FOLDERS]
     manual = "".join(page.read_text() for page in [source / "README.md", *pages])
     for command, rest in re.findall(r"(?:\bflockwork |`)([a-z-]+) ([^`'\"|;#$\n]*)", manual):

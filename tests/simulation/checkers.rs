@@ -91,7 +91,7 @@ impl std::fmt::Display for Violation {
 }
 
 impl World {
-    /// Reports a broken promise. `checker` is the name that `docs/internals/testing.md` lists.
+    /// Reports a broken promise. `checker` is the name in the report, by which a developer finds the check.
     pub fn report_violation(&mut self, checker: &'static str, what: String) {
         self.write_line(|| format!("VIOLATION of \"{checker}\": {what}"));
         self.findings.violations.push(Violation { checker, at: self.now, what });

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The last command plants one bug at a time, and shows that the checkers find each of them.
-//! `docs/internals/testing.md` lists the promises and the checkers for each.
+//! `docs/internals/testing.md` lists the promises that the checkers watch.
 #![allow(clippy::disallowed_methods, reason = "the speed of the simulation is measured in real time")]
 
 use std::io::IsTerminal;
