@@ -98,7 +98,7 @@ impl Requester {
             return Ok(());
         }
         let (cause, token) = if job.spec().inherits_credential() {
-            ("inherits a variable that is named like a credential", "the token of its submitter, or the role admin")
+            ("inherits a variable that looks like a credential", "the token of its submitter, or the role admin")
         } else {
             ("has a secret", "the role submit")
         };

@@ -118,9 +118,14 @@ async fn only_its_submitter_reads_the_output_of_a_job_that_inherits_a_credential
     let tokens = desk.shell(tokens).await.success();
     let [reader, colleague, owner] = tokens.lines().collect::<Vec<_>>()[..] else { panic!("{tokens}") };
     // A value with `{#}` travels under another name.
-    for (name, rest, is_public) in [("PGPASSWORD", "", false), ("hf_token", "{#}", false), ("TOKENIZERS", "", true)] {
+    for (name, start, rest, is_public) in [
+        ("PGPASSWORD", "", "", false),
+        ("hf_token", "", "{#}", false),
+        ("DATABASE_URL", "postgres://ana:", "@db/{#}", false),
+        ("TOKENIZERS", "", "", true),
+    ] {
         let script = format!(
-            "env -i PATH=\"$PATH\" HOME=\"$HOME\" FLOCKWORK_ADDR=$FLOCKWORK_ADDR FLOCKWORK_TOKEN={} '{name}={PASSWORD}{rest}' \
+            "env -i PATH=\"$PATH\" HOME=\"$HOME\" FLOCKWORK_ADDR=$FLOCKWORK_ADDR FLOCKWORK_TOKEN={} '{name}={start}{PASSWORD}{rest}' \
              flockwork parallel --wd ... printenv ::: {name} >&2; flockwork job last -o id",
             owner.split('@').next().unwrap()
         );

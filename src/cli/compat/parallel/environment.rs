@@ -88,7 +88,7 @@ pub(super) struct Environment {
     pub(super) shell: String,
     pub(super) variables: BTreeMap<String, String>,
     /// The names in `variables` whose values are not on the command line.
-    pub(super) inherited: Vec<String>,
+    pub(super) inherited: BTreeMap<String, String>,
     /// Shell code that restores the escaped variables. It contains no values.
     pub(super) prelude: String,
     /// Leaves out the variables of the terminal, unless the command line names them.
@@ -134,8 +134,8 @@ impl Environment {
         let mut environment = Self { shell: shell(), variables_hash, ..Self::default() };
         values.into_iter().for_each(|(name, value)| environment.add(name, value.into_vec()));
         environment.check_size()?;
-        environment.inherited = environment.variables.keys().cloned().collect();
-        environment.inherited.retain(|name| assigned.clone().all(|(own, _)| own != name));
+        environment.inherited = environment.variables.clone();
+        environment.inherited.retain(|name, _| assigned.clone().all(|(own, _)| own != name));
         Ok(environment)
     }
 

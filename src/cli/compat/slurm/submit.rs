@@ -237,7 +237,7 @@ async fn spec_of(
     named_path: Option<String>,
 ) -> Result<Spec, Failure> {
     let (environment, has_path) = exported(flags.export.as_deref(), std::env::vars_os().filter_map(in_text));
-    let mut inherited: Vec<String> = environment.keys().cloned().collect();
+    let mut inherited = environment.clone();
     let name = flags.job_name.clone().unwrap_or_else(|| default_name.to_owned());
     let timeout = flags.time.and_then(|limit| limit.0);
     let delay = time_until("begin", flags.begin.as_deref())?;
@@ -298,7 +298,7 @@ async fn spec_of(
     own.extend(flags.no_requeue.then(|| (NO_REQUEUE_VARIABLE.to_owned(), "1".to_owned())));
     own.extend(submit_variables(flags, &name, &placement.partition));
     // `squeue` and `scontrol` read the variables that describe the job.
-    inherited.retain(|name| !own.contains_key(name) && name != "SLURM_JOB_USER");
+    inherited.retain(|name, _| !own.contains_key(name) && name != "SLURM_JOB_USER");
     environment.append(&mut own);
     (job.environment, job.appends) = (environment, flags.appends());
     (job.signal, job.time_limit_seconds) = (flags.signal, timeout.map(|limit| limit.as_secs()));

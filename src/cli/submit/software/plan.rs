@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_model::spec::is_credential;
 use flockwork_model::spec::software::{
     EDITS_DIR, Edits, Environment, Fingerprint, Manifest, PythonPackage, RecordedFile, TOOLS_DIR,
 };
-use flockwork_model::spec::suggests_credential;
-use reqwest::Url;
 
 use super::conda::{Conda, name_in_pixi_project, own_variables};
 use super::edits::EditFinder;
@@ -364,10 +363,6 @@ fn refuse_edits(shell: &Shell, prefix: &Path, tool: &str) -> Result<(), Failure>
     let Some(file) = changed.find(|file| !file.contains("__pycache__/")) else { return Ok(()) };
     let message = format!("you have changed {shown}/{file}, but {tool} would install the originals for the job");
     Err(refusal(message, &format!("{remedy}, and leave out `{tool} run`, so that your changes travel")))
-}
-
-fn is_credential(name: &str, value: &str) -> bool {
-    suggests_credential(name) || Url::parse(value.trim_matches(['"', '\''])).is_ok_and(|url| url.password().is_some())
 }
 
 /// Such a job would hold a GPU, and compute on the CPU.

@@ -6,6 +6,8 @@
 //!
 //! Both marks are entries of `env`. So each node can start the job, and a start reads nothing but the record.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use super::{InvalidField, Spec};
@@ -23,21 +25,40 @@ const WITHHELD_VARIABLE: &str = "FLOCKWORK_WITHHELD";
 /// A heuristic: a variable holds a credential if a word of its name has such an end, as in `PGPASSWORD` or `HF_TOKEN`.
 const CREDENTIAL_WORDS: [&str; 7] = ["CREDENTIALS", "KEY", "PASSPHRASE", "PASSWD", "PASSWORD", "SECRET", "TOKEN"];
 
+/// Stands among the names if the value of a variable has a password. It suggests a credential like a name would.
+const PASSWORD_MARK: &str = "(password)";
+
+/// Whether the name or the value of a variable suggests a credential.
+pub fn is_credential(name: &str, value: &str) -> bool {
+    suggests_credential(name) || has_password(value)
+}
+
+/// A heuristic for `postgres://ana:PASSWORD@db` and `host=db password=PASSWORD`.
+fn has_password(value: &str) -> bool {
+    let authorities = value.split("://").skip(1).filter_map(|rest| rest.split(['/', ' ']).next());
+    let mut logins = authorities.filter_map(|authority| Some(authority.rsplit_once('@')?.0));
+    logins.any(|login| login.contains(':')) || value.to_ascii_lowercase().contains("password=")
+}
+
 /// Whether the name of a variable, or one in a list of names, suggests a credential.
-pub fn suggests_credential(names: &str) -> bool {
+fn suggests_credential(names: &str) -> bool {
     let names = names.to_ascii_uppercase();
     let mut words = names.split(|c: char| !c.is_ascii_alphabetic());
     words.any(|word| CREDENTIAL_WORDS.iter().any(|end| word.ends_with(end)))
 }
 
 impl Spec {
-    /// Whether the name of an inherited variable suggests a credential. The names outlast `rm`.
+    /// Whether an inherited variable seems to hold a credential. The answer outlasts `rm`.
     pub fn inherits_credential(&self) -> bool {
         self.env.get(NAMES_VARIABLE).is_some_and(|names| suggests_credential(names))
     }
 
     /// Marks these variables as inherited.
-    pub fn mark_inherited(&mut self, names: &[String]) {
+    pub fn mark_inherited(&mut self, variables: &BTreeMap<String, String>) {
+        let mut names: Vec<&str> = variables.keys().map(String::as_str).collect();
+        if variables.values().any(|value| has_password(value)) {
+            names.push(PASSWORD_MARK);
+        }
         if !names.is_empty() {
             self.env.insert(NAMES_VARIABLE.to_owned(), names.join(SEPARATOR));
         }
@@ -104,8 +125,18 @@ mod tests {
         let stdin = json!({"environment": {"KEY": "hunter2", "SLURM_NTASKS": "3"}}).to_string();
         let env = json!({"PYTHONPATH": "hunter2", "SLURM_JOB_USER": "ana"});
         let mut spec: Spec = serde_json::from_value(json!({"command": ["true"], "env": env, "stdin": stdin})).unwrap();
-        spec.mark_inherited(&["KEY".into(), "PYTHONPATH".into()]);
+        spec.mark_inherited(&["KEY", "PYTHONPATH"].map(|name| (name.to_owned(), "hunter2".to_owned())).into());
         spec
+    }
+
+    #[test]
+    fn password_within_a_value_is_a_credential() {
+        for value in ["postgres://ana:pw@db/lab", "https://a.example 'https://:pw@b.example'", "host=db Password=pw"] {
+            assert!(is_credential("URL", value), "{value}");
+        }
+        for value in ["postgres://ana@db:5432/lab", "https://a.example:8080/@ana", "ana@db:/data", "password"] {
+            assert!(!is_credential("URL", value), "{value}");
+        }
     }
 
     #[test]
