@@ -371,8 +371,7 @@ class AsyncClient:
         if origin is None and "cwd" in body and "cwd" not in spec:
             origin = _origin_of(body)
         if origin is not None:
-            times = current_dir.times(origin.get("path", "."), origin.get("needed_for"))
-            headers["Flockwork-Cwd-Origin"] = dumps(origin | {"times": times})
+            headers["Flockwork-Cwd-Origin"] = dumps(origin)
             # The further jobs of an executor do without the time of the check.
             if origin.get("needed_for") and origin != self._found_origin:
                 headers[CHECK_CWD_HEADER] = "true"

@@ -5,18 +5,18 @@ The rules are those of `src/cli/submit/current_dir.rs`, and the values those of 
 
 from __future__ import annotations
 
+import bisect
 import contextlib
+import fnmatch
 import functools
-import glob
+import ipaddress
 import os
 import re
 import shlex
 import socket
-import stat
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -25,16 +25,18 @@ LOCAL_TYPES = {0xEF53, 0x58465342, 0x9123683E, 0x2FC12FC1, 0xF2F52010, 0xCA451A4
 LOCAL_TYPES |= {0x01021994, 0x858458F6, 0x794C7630}
 # Those for FUSE, 9p, CIFS, SMB2 and the shared folders of VirtualBox.
 OPAQUE_TYPES = {0x65735546, 0x01021997, 0xFF534D42, 0xFE534D42, 0x786F4256}
+# The opaque file systems whose source names a server.
+SERVED_TYPES = {"fuse.sshfs", "cifs", "smb3", "fuse.glusterfs", "fuse.juicefs"}
 
 # Without a path, these describe the current directory. In an empty one, they would succeed with a wrong answer.
 LISTING_PROGRAMS = {"ls", "du", "find", "tree"}
 
 WORD = re.compile(r"""[^ \t\r<>()"'`=,]+""")
+WILDCARD = re.compile(r"[*?[]")
 # As in `sh -ec`, `python -c` and `perl -e`.
 SCRIPT_OPTION = re.compile(r"-(?!-).*[ce]")
 # After so many words, a search lists their directories, because each word could cost a request to a file server.
 MAX_SINGLE_LOOKUPS = 1_000
-MAX_PATTERNS = 1_000
 
 
 def directory_id() -> dict[str, Any]:
@@ -45,6 +47,10 @@ def directory_id() -> dict[str, Any]:
     ctypes.CDLL(None).statfs(b".", status)
     kind = int.from_bytes(status.raw[:4], sys.byteorder)
     found, namespace = os.stat("."), Path("/proc/self/ns/mnt")
+    path = os.getcwd().replace(" ", r"\040")  # as in the table of mounts
+    address: str | None = f"{_short_name(socket.gethostname())}:{path}"
+    if kind in OPAQUE_TYPES:
+        address = address_in_mounts(os.fsdecode(Path("/proc/self/mountinfo").read_bytes()), path)
     return {
         "host": _hash(os.fsencode(socket.gethostname()) + _read("/etc/machine-id")),
         "boot": _hash(_read("/proc/sys/kernel/random/boot_id")),
@@ -52,17 +58,32 @@ def directory_id() -> dict[str, Any]:
         "device": found.st_dev,
         "inode": found.st_ino,
         "file_system": "local" if kind in LOCAL_TYPES else "opaque" if kind in OPAQUE_TYPES else "shared",
+        "address": address and _hash(os.fsencode(address)),
     }
 
 
-def times(directory: str, file: str | None) -> dict[str, int] | None:
-    """Returns the evidence against a copy of the directory, for machines whose inode numbers cannot be compared."""
-    found = None
-    with contextlib.suppress(OSError):
-        found = {"read_at_unix_s": int(time.time()), "directory_unix_s": int(os.stat(directory).st_mtime)}
-        if file and stat.S_ISREG((status := Path(directory, file).lstat()).st_mode):
-            found["file_unix_s"] = int(status.st_mtime)
-    return found
+def address_in_mounts(mounts: str, path: str) -> str | None:
+    """Returns the server and the path there, such as `files:/home/ana`."""
+    above = []
+    for number, line in enumerate(mounts.splitlines()):
+        place, _, description = line.partition(" - ")
+        root, at = place.split(" ")[3:5]
+        if Path(path).is_relative_to(at):
+            above.append((len(at), number, description, root, path[len(at) :]))
+    *_, description, root, rest = max(above, default=(0, 0, " ", "", ""))
+    kind, source = description.split(" ")[:2]
+    if kind not in SERVED_TYPES:
+        return None
+    login, is_absolute, top = source.partition(":/")
+    server = _short_name(login.rpartition("@")[2]) if is_absolute else source
+    return f"{server}:/" + "/".join(filter(None, f"{top}/{root}/{rest}".split("/")))
+
+
+def _short_name(host: str) -> str:
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host)
+        return host
+    return host.partition(".")[0]
 
 
 def path_in_spec(spec: Mapping[str, Any]) -> str | None:
@@ -96,7 +117,7 @@ def _arguments_of(command: str, words: list[str]) -> list[str]:
 
 
 def _first_path(words: Iterable[str]) -> str | None:
-    here, names_in, patterns = f"{os.getcwd()}/", functools.cache(_names_in), 0
+    here, names_in = f"{os.getcwd()}/", functools.cache(_names_in)
     for count, word in enumerate(dict.fromkeys(words)):
         # The programs of an environment are meant to be those of the node.
         path = word if "/bin/" in word else word.removeprefix(here)
@@ -105,25 +126,35 @@ def _first_path(words: Iterable[str]) -> str | None:
             continue
         if (count < MAX_SINGLE_LOOKUPS or _is_listed(path, names_in)) and os.path.lexists(path):
             return word
-        if patterns < MAX_PATTERNS and glob.escape(path) != path:
-            patterns += 1
-            if next(glob.iglob(path), None):
-                return word
+        if WILDCARD.search(path) and _has_match(".", path, names_in):
+            return word
     return None
 
 
-def _is_listed(path: str, names_in: Callable[[str], set[str] | None]) -> bool:
+def _is_listed(path: str, names_in: Callable[[str], list[str] | None]) -> bool:
     directory = "."
     for name in filter(None, path.split("/")):
-        if (names := names_in(directory)) is not None and name not in names:
+        if (names := names_in(directory)) is not None and next(_beginning_with(name, names), None) != name:
             return False
         directory += f"/{name}"
     return True
 
 
-def _names_in(directory: str) -> set[str] | None:
+def _has_match(directory: str, pattern: str, names_in: Callable[[str], list[str] | None]) -> bool:
+    first, _, rest = pattern.partition("/")
+    similar = _beginning_with(WILDCARD.split(first)[0], names_in(directory) or [])
+    matching = (name for name in similar if name == first or (name.strip(".") and fnmatch.fnmatchcase(name, first)))
+    return any(not rest or _has_match(f"{directory}/{name}", rest.lstrip("/"), names_in) for name in matching)
+
+
+def _beginning_with(start: str, names: list[str]) -> Iterator[str]:
+    later = (names[at] for at in range(bisect.bisect_left(names, start), len(names)))
+    return takewhile(lambda name: name.startswith(start), later)
+
+
+def _names_in(directory: str) -> list[str] | None:
     try:
-        return {".", "..", *os.listdir(directory)}
+        return sorted([".", "..", *os.listdir(directory)])
     except OSError:
         return None
 

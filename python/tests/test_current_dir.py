@@ -28,6 +28,13 @@ def test_last_line_of_a_long_array_is_searched(tmp_path, monkeypatch):
     assert current_dir.path_in_spec(spec) is None
     Path("data/4999").touch()
     assert current_dir.path_in_spec(spec) == "./data/4999"
+    assert current_dir.path_in_spec(spec | {"command": ["ls", "./d?ta/{}"]}) == "./d?ta/4999"
+
+
+def test_mount_has_an_address_only_if_it_names_a_server():
+    cases = json.loads((Path(__file__).parents[2] / "tests/common/mounts.json").read_text())
+    found = {path: current_dir.address_in_mounts("\n".join(cases["mounts"]), path) for path in cases["addresses"]}
+    assert found == cases["addresses"]
 
 
 def test_nodes_with_another_directory_at_the_path_do_not_use_it(cluster, tmp_path, monkeypatch):

@@ -203,6 +203,9 @@ impl Core {
         private::create_dir(&config.dir, Access::Passage)?;
         let layout = Layout { dir: fs::canonicalize(&config.dir)? };
         let is_first_start = !layout.id_file().exists();
+        if let Err(error) = flockwork_io::directory_id::record_boot(&layout.boots_file()) {
+            warn!(%error, "cannot record this boot: after the next one, waiting jobs will not recognize their directory");
+        }
         let is_restart = earlier.is_some();
         let (Places { origin, pod_cgroups, node_cgroup }, endpoint) = match earlier {
             Some((places, endpoint)) => {

@@ -22,6 +22,11 @@ impl Layout {
         self.dir.join("id")
     }
 
+    /// Lists the boots of this machine in which the node has run.
+    pub(super) fn boots_file(&self) -> PathBuf {
+        self.dir.join("boots")
+    }
+
     pub(super) fn work_dirs(&self) -> PathBuf {
         self.dir.join("tmp")
     }

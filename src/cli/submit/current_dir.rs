@@ -8,8 +8,10 @@
 //!
 //! "Names a file here" is a heuristic: a program such as `make` reads the directory without naming anything.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
@@ -25,9 +27,6 @@ use crate::output::render::printable;
 
 /// After so many words, a search lists their directories, because each further word could cost a request to a file server.
 const MAX_SINGLE_LOOKUPS: usize = 1_000;
-
-/// A search tries so many different patterns, because each one is compared with a whole directory.
-const MAX_PATTERNS: usize = 1_000;
 
 /// The characters at which a word of a script ends, in a shell or another language.
 const WORD_ENDS: [char; 12] = [' ', '\t', '<', '>', '(', ')', '"', '\'', '`', '=', ',', '\r'];
@@ -61,7 +60,7 @@ pub(super) static SPELLINGS: LazyLock<Vec<String>> = LazyLock::new(|| {
 /// Returns the value of `cwd_origin` for a job that starts in the current directory by default.
 pub(crate) fn origin(needed_for: Option<String>) -> Option<Box<CwdOrigin>> {
     let directory = flockwork_io::directory_id::read(Path::new(".")).ok()?;
-    Some(Box::new(CwdOrigin { directory, needed_for, path: None, times: None }))
+    Some(Box::new(CwdOrigin { directory, needed_for, path: None }))
 }
 
 /// Takes the `cwd_origin` out of the specs if they all have the same, because it travels in a header.
@@ -81,7 +80,6 @@ pub(super) fn take_origin(specs: &mut [Value]) -> Result<Option<CwdOrigin>, Fail
         let mut search = Search::of(Path::new("."));
         origin.needed_for = specs.iter().find_map(|spec| find_in_spec(&mut search, &spec_of(spec).ok()?));
     }
-    origin.times = flockwork_io::directory_id::times(Path::new("."), origin.needed_for.as_deref());
     for fields in specs.iter_mut().filter_map(Value::as_object_mut) {
         fields.remove("cwd_origin");
     }
@@ -187,36 +185,48 @@ impl<'a> Search<'a> {
         }
         self.lookups += 1;
         let may_exist = self.lookups <= MAX_SINGLE_LOOKUPS || self.is_listed(Path::new(word));
-        let is_new_pattern =
-            is_pattern(word) && self.tried_patterns.len() < MAX_PATTERNS && self.tried_patterns.insert(word.to_owned());
-        may_exist && self.dir.join(word).symlink_metadata().is_ok() || is_new_pattern && has_match(self.dir, word)
+        let is_new_pattern = is_pattern(word) && self.tried_patterns.insert(word.to_owned());
+        may_exist && self.dir.join(word).symlink_metadata().is_ok() || is_new_pattern && self.has_match(self.dir, word)
     }
 
     fn is_listed(&mut self, path: &Path) -> bool {
-        let list = |dir: &PathBuf| Some(dir.read_dir().ok()?.flatten().map(|entry| entry.file_name()).collect());
         let mut dir = self.dir.to_owned();
         path.iter().all(|name| {
-            let names = self.listings.entry(dir.clone()).or_insert_with_key(list);
+            let is_listed = self.may_have(&dir, name);
             dir.push(name);
-            name == "." || name == ".." || names.as_ref().is_none_or(|names| names.contains(name))
+            is_listed
         })
+    }
+
+    fn may_have(&mut self, dir: &Path, name: &OsStr) -> bool {
+        name == "." || name == ".." || self.names_in(dir).is_none_or(|names| names.contains(name))
+    }
+
+    fn names_in(&mut self, dir: &Path) -> Option<&BTreeSet<OsString>> {
+        let list = |dir: &PathBuf| Some(dir.read_dir().ok()?.flatten().map(|entry| entry.file_name()).collect());
+        self.listings.entry(dir.to_owned()).or_insert_with_key(list).as_ref()
+    }
+
+    /// An array can have another pattern in each task, so only the names that begin like the pattern are compared.
+    fn has_match(&mut self, dir: &Path, pattern: &str) -> bool {
+        let (first, rest) = pattern.split_once('/').unwrap_or((pattern, ""));
+        if !is_pattern(first) {
+            let may_exist = self.may_have(dir, first.as_ref());
+            let path = dir.join(first);
+            return may_exist && if rest.is_empty() { path.exists() } else { self.has_match(&path, rest) };
+        }
+        let start = first.split(['*', '?', '[', '{', '\\']).next().unwrap_or_default();
+        let names = self.names_in(dir).into_iter().flat_map(|names| names.range(OsString::from(start)..));
+        let similar = names.take_while(|name| name.as_bytes().starts_with(start.as_bytes()));
+        let glob = LazyCell::new(|| Glob::new(first).map(|glob| glob.compile_matcher()));
+        let matching: Vec<OsString> =
+            similar.filter(|name| glob.as_ref().is_ok_and(|glob| glob.is_match(name))).cloned().collect();
+        matching.iter().any(|name| rest.is_empty() || self.has_match(&dir.join(name), rest))
     }
 }
 
 fn is_pattern(word: &str) -> bool {
     word.contains(['*', '?', '['])
-}
-
-fn has_match(dir: &Path, pattern: &str) -> bool {
-    let (first, rest) = pattern.split_once('/').unwrap_or((pattern, ""));
-    let matches_rest = |path: &Path| rest.is_empty() || has_match(path, rest);
-    if !is_pattern(first) {
-        let path = dir.join(first);
-        return path.exists() && matches_rest(&path);
-    }
-    let (Ok(glob), Ok(entries)) = (Glob::new(first), dir.read_dir()) else { return false };
-    let glob = glob.compile_matcher();
-    entries.flatten().any(|entry| glob.is_match(entry.file_name()) && matches_rest(&entry.path()))
 }
 
 #[cfg(test)]
@@ -238,5 +248,13 @@ mod tests {
         for (command, path) in commands {
             assert_eq!(find_in_command(&mut Search::of(dir.path()), &command), path, "{command:?}");
         }
+    }
+
+    #[test]
+    fn last_pattern_of_a_long_array_is_searched() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("4999-a.txt"), "").unwrap();
+        let mut search = Search::of(dir.path());
+        assert_eq!((0..5_000).find(|task| search.has(&format!("./{task}-*.txt"))), Some(4_999));
     }
 }

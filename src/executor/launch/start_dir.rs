@@ -23,7 +23,7 @@ use crate::sandbox::planted_paths::OtherUsers;
 use crate::sandbox::private_mounts::PrivateMounts;
 use flockwork_io::directory_id;
 use flockwork_model::call::LacksDirectory;
-use flockwork_model::spec::{CwdOrigin, FileSystemKind, Spec};
+use flockwork_model::spec::{CwdOrigin, Spec};
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
 pub(crate) const MAX_PATH_DIRS: usize = 256;
@@ -167,20 +167,8 @@ fn check(dir: &Path, origin: Option<&CwdOrigin>) -> Result<(), DirError> {
 }
 
 fn is_other_directory(dir: &Path, origin: &CwdOrigin) -> bool {
-    let Ok(own) = directory_id::read(dir) else { return false };
-    let Some(seen) = &origin.times else { return !own.is_same(&origin.directory, true) };
-    let may_have_rebooted = own.host == origin.directory.host
-        && own.boot != origin.directory.boot
-        && directory_id::booted_at().is_none_or(|booted_at| booted_at >= seen.read_at_unix_s);
-    // This node may export the directory to the user. A node on an opaque file system may see old or invented times.
-    if origin.directory.file_system == FileSystemKind::Opaque && own.file_system != FileSystemKind::Opaque {
-        // The user must not learn through root what a private directory contains.
-        let is_root = rustix::process::geteuid().is_root();
-        let may_look = |name: &&str| !is_root || !dir.join(name).ancestors().skip(1).any(is_private);
-        let found = directory_id::times(dir, origin.needed_for.as_deref().filter(may_look));
-        return found.is_some_and(|found| seen.reveal_copy(&found));
-    }
-    !own.is_same(&origin.directory, may_have_rebooted)
+    let has_rebooted = directory_id::has_seen_boot(origin.directory.boot);
+    directory_id::read(dir).is_ok_and(|own| !own.is_same(&origin.directory, has_rebooted))
 }
 
 /// Joins two search paths: the submitter's directories, followed by those of the node that are not among them.

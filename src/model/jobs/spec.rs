@@ -39,7 +39,7 @@ use crate::time::{Timestamp, duration};
 use crate::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::backoff::Backoff;
-pub use self::cwd_origin::{CWD_ORIGIN_HEADER, CwdOrigin, DirectoryId, DirectoryTimes, FileSystemKind};
+pub use self::cwd_origin::{CWD_ORIGIN_HEADER, CwdOrigin, DirectoryId, FileSystemKind};
 pub use self::inherited::is_credential;
 pub use self::nodes::is_mpi_launcher;
 pub use self::software::Software;

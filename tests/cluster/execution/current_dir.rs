@@ -204,30 +204,27 @@ async fn sbatch_reads_the_excluded_nodes_from_a_file() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn times_reveal_a_copy_where_inode_numbers_cannot() {
-    let cluster = Cluster::of(1).await;
-    let desk = Desk::at(&cluster);
-    desk.shell("chmod 755 .; mkdir clone; touch -d @2000 clone/fit.sh; touch -d @1000 clone").await.success();
-    let own = std::fs::read_to_string("/proc/stat").unwrap();
-    let booted_at: i64 = own.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok()).unwrap();
-    desk.shell("cd clone; flockwork run -- sh fit.sh").await.success();
-    let job: Value = serde_json::from_str(&desk.shell("flockwork job last -o json").await.success()).unwrap();
-    let user = &job["spec"]["cwd_origin"];
-    assert_eq!([&user["times"]["directory_unix_s"], &user["times"]["file_unix_s"]], [1000, 2000]);
-    let mut clone = user["directory"].clone();
-    clone["boot"] = (clone["boot"].as_u64().unwrap() ^ 1).into();
-    let sshfs = json!({"file_system": "opaque"});
-    for (case, directory, [read_at, of_directory, of_file], code) in [
-        ("the node exports the directory", &sshfs, [9000, 1000, 2000], 0),
-        ("jobs have written since the submit", &sshfs, [900, 800, 800], 0),
-        ("an old clone", &sshfs, [9000, 8000, 2000], 126),
-        ("a copy with an old script", &sshfs, [9000, 1000, 8000], 126),
-        ("a reboot since the submit", &clone, [booted_at - 100, 1000, 2000], 0),
-        ("a cloned machine", &clone, [booted_at + 100, 1000, 2000], 126),
+async fn directory_behind_sshfs_or_from_another_boot_counts_only_with_proof() {
+    let mut cluster = Cluster::of(1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let user = serde_json::to_value(flockwork_io::directory_id::read(dir.path()).unwrap()).unwrap();
+    let of_boot = |boot: u32| {
+        let mut directory = user.clone();
+        directory["boot"] = boot.into();
+        directory
+    };
+    cluster.leave(0).await;
+    std::fs::write(cluster.node(0).data_dir().join("pods/boots"), "1\n").unwrap();
+    cluster.restart(&[0]).await;
+    for (case, directory, code) in [
+        ("the node exports the directory", json!({"file_system": "opaque", "address": user["address"]}), 0),
+        ("another server does", json!({"file_system": "opaque", "address": 1}), 126),
+        ("a mount without a server", json!({"file_system": "opaque"}), 126),
+        ("a reboot since the submit", of_boot(1), 0),
+        ("a cloned machine", of_boot(2), 126),
     ] {
-        let times = json!({"read_at_unix_s": read_at, "directory_unix_s": of_directory, "file_unix_s": of_file});
-        let origin = json!({"directory": directory, "needed_for": "fit.sh", "times": times});
-        let id = cluster.submit(0, json!({"command": ["true"], "cwd": desk.path("clone"), "cwd_origin": origin})).await;
+        let origin = json!({"directory": directory, "needed_for": "fit.sh"});
+        let id = cluster.submit(0, json!({"command": ["true"], "cwd": dir.path(), "cwd_origin": origin})).await;
         assert_eq!(cluster.ended(0, &id).await["exit_code"], code, "{case}");
     }
 }

@@ -113,7 +113,7 @@ impl HashIndex {
         *self.devices.lock().entry(file.device).or_insert_with(|| {
             if File::open(&file.path).is_ok_and(is_in_memory) {
                 Device::Memory
-            } else if directory_id::read(&file.path).is_ok_and(|id| id.file_system == FileSystemKind::Local) {
+            } else if directory_id::file_system_of(&file.path).is_ok_and(|kind| kind == FileSystemKind::Local) {
                 Device::Disk
             } else {
                 Device::Network

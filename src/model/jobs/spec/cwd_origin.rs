@@ -1,7 +1,7 @@
 //! `CwdOrigin` lets a node tell the directory of a submit from another one with the same path, such as an old clone.
 //!
 //! - The comparison needs no file of ours in the directory, because the user may be unable to write there.
-//! - Time stamps count only where inode numbers are useless, because each job that writes there changes them.
+//! - Equal names and times prove nothing, because `cp -a` keeps them. In doubt, two directories differ.
 //! - `python/flockrun/current_dir.py` sends the same values.
 
 use serde::{Deserialize, Serialize};
@@ -10,9 +10,6 @@ use super::Spec;
 
 /// A client sends a [`CwdOrigin`] in this header, as JSON. So it never enters a key, and an older node ignores it.
 pub const CWD_ORIGIN_HEADER: &str = "Flockwork-Cwd-Origin";
-
-/// Covers the time for which a client of a file server caches attributes, and a small error of its clock.
-const RECENT_SECONDS: i64 = 60;
 
 /// The current directory of the client that has submitted a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -25,30 +22,6 @@ pub struct CwdOrigin {
     /// The path of the directory, for a job that has no `cwd` and enters the directory itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub times: Option<DirectoryTimes>,
-}
-
-/// When a process has looked at a directory, and which times of modification it has found.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(default)]
-pub struct DirectoryTimes {
-    pub read_at_unix_s: i64,
-    pub directory_unix_s: i64,
-    /// That of `needed_for`, if it is a regular file.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub file_unix_s: Option<i64>,
-}
-
-impl DirectoryTimes {
-    /// Whether a node that finds `later` has a copy: a time differs, and no write since the submit explains that.
-    pub fn reveal_copy(&self, later: &Self) -> bool {
-        let recently = self.read_at_unix_s.saturating_sub(RECENT_SECONDS);
-        // Some file systems round times to two seconds.
-        let differs = |(seen, found): (i64, i64)| seen.abs_diff(found) > 2 && found < recently;
-        differs((self.directory_unix_s, later.directory_unix_s))
-            || self.file_unix_s.zip(later.file_unix_s).is_some_and(differs)
-    }
 }
 
 /// A directory as one process sees it.
@@ -64,6 +37,9 @@ pub struct DirectoryId {
     pub device: u64,
     pub inode: u64,
     pub file_system: FileSystemKind,
+    /// A hash of the file server's name and of the path there. An `opaque` mount that names no server has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<u32>,
 }
 
 /// `local`: a disk of one machine. `shared`: all machines see the same inode numbers, as with NFS. `opaque`: each machine
@@ -78,11 +54,11 @@ pub enum FileSystemKind {
 }
 
 impl DirectoryId {
-    /// Whether two processes have found the same directory at one path. Without `may_have_rebooted`, another boot id
-    /// means another machine, such as a clone with the same name and machine id.
-    pub fn is_same(&self, other: &Self, may_have_rebooted: bool) -> bool {
+    /// Whether two processes have found the same directory at one path. Unless the machine `has_rebooted` between the
+    /// two, another boot id means another machine, such as a clone with the same name and machine id.
+    pub fn is_same(&self, other: &Self, has_rebooted: bool) -> bool {
         let is_same_kernel = self.boot == other.boot;
-        let is_same_machine = self.host == other.host && (is_same_kernel || may_have_rebooted);
+        let is_same_machine = self.host == other.host && (is_same_kernel || has_rebooted);
         // With the same mounts, a path means the same, also after the user has replaced the directory.
         if is_same_machine && self.mounts == other.mounts {
             return true;
@@ -92,7 +68,9 @@ impl DirectoryId {
             return is_same_inode;
         }
         match (self.file_system, other.file_system) {
-            (FileSystemKind::Opaque, _) | (_, FileSystemKind::Opaque) => true,
+            (FileSystemKind::Opaque, _) | (_, FileSystemKind::Opaque) => {
+                self.address.is_some() && self.address == other.address
+            }
             // One side may be the file server, for which the disk is local.
             (FileSystemKind::Shared, _) | (_, FileSystemKind::Shared) => is_same_inode,
             // Machines from one disk image have equal inode numbers. A reboot can change the number of a device.
@@ -122,6 +100,7 @@ mod tests {
             device,
             inode,
             file_system,
+            address: Some(host),
         };
         let user = id(1, 1, 1, 1, 1, Local);
         for (case, node, is_same) in [
@@ -129,7 +108,8 @@ mod tests {
             ("a container with a bind mount", id(2, 1, 2, 1, 1, Local), true),
             ("a sandboxed service after a reboot", id(1, 2, 2, 2, 1, Local), true),
             ("a client of the user's NFS server", id(2, 2, 1, 2, 1, Shared), true),
-            ("sshfs", id(2, 2, 1, 2, 2, Opaque), true),
+            ("sshfs to the user's machine", DirectoryId { address: Some(1), ..id(2, 2, 1, 2, 2, Opaque) }, true),
+            ("an old clone behind sshfs", id(2, 2, 1, 2, 1, Opaque), false),
             ("an old clone on another host", id(2, 2, 1, 1, 2, Local), false),
             ("an old clone on NFS", id(2, 2, 1, 2, 2, Shared), false),
             ("a host from the same disk image", id(2, 2, 1, 1, 1, Local), false),
@@ -139,6 +119,8 @@ mod tests {
             assert_eq!([user.is_same(&node, true), node.is_same(&user, true)], [is_same; 2], "{case}");
         }
         assert!(id(1, 1, 1, 1, 7, Shared).is_same(&id(2, 2, 1, 2, 7, Shared), false), "two clients of one NFS server");
-        assert!(!user.is_same(&id(1, 2, 1, 1, 1, Local), false), "a cloned machine that ran during the submit");
+        assert!(!user.is_same(&id(1, 2, 1, 1, 1, Local), false), "a cloned machine");
+        let unnamed = |host| DirectoryId { address: None, ..id(host, host, 1, 1, 1, Opaque) };
+        assert!(!unnamed(1).is_same(&unnamed(2), false), "an encrypted home on each of two machines");
     }
 }

@@ -180,9 +180,6 @@ impl Spec {
     /// Returns the part that the jobs of one worker have in common.
     pub fn of_worker(&self) -> Self {
         let mut spec = self.with_only(|field| field.decides_process);
-        if let Some(origin) = &mut spec.cwd_origin {
-            origin.times = None;
-        }
         spec.files_in.retain(|path, _| !is_of_attempt(path));
         spec.data.retain(|path| !is_of_attempt(path));
         spec
