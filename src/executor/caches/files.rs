@@ -27,7 +27,7 @@ use super::{entries_of, remove_dir};
 use crate::files::cannot_write;
 use crate::files::download::{Download, Parts, close_written, write_parts};
 use crate::files::outputs::STAMP_TICK;
-use crate::files::work_dirs::paths_below;
+use crate::files::work_dirs::{entries_below, paths_below};
 use flockwork_io::machine::DiskSpace;
 use flockwork_io::private::{self, Access};
 use flockwork_model::file::FileRef;
@@ -143,7 +143,7 @@ impl CachedFile {
                 !found.is_file()
                     || Original::from(&found).modified <= self.original.modified && found.permissions().readonly()
             };
-            let is_intact = paths_below(self.path()).iter().all(|path| path.symlink_metadata().is_ok_and(is_intact));
+            let is_intact = entries_below(self.path()).all(|entry| entry.metadata().is_ok_and(is_intact));
             self.is_damaged.fetch_or(!is_intact, Ordering::Relaxed);
             return is_intact;
         }

@@ -7,17 +7,20 @@
 //!   and the time decide alone.
 //! - A directory of `data` can have a million files, so only `sync` lists them, to learn of deletions. Otherwise their
 //!   times tell the new ones. A mounted directory is empty for the node, and costs nothing.
+//! - Each file is looked up from the open directory, because the whole path has some twenty parts.
 //! - New environments and caches are not searched. Those that came with the inputs are.
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsString;
-use std::fs::{self, Metadata};
+use std::fs;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statat, statx};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
@@ -69,11 +72,11 @@ impl Snapshot {
         let mut enters = |path: &Path| !path.to_str().is_some_and(|path| data.contains(path));
         let found = find_among_inputs(own, &View::OfNode, &mut enters, &CancellationToken::new())?;
         let mut files = Vec::with_capacity(found.files.len());
+        let top = open_dir(own)?;
         for (name, _) in found.files {
-            let path = own.join(&name);
-            let file = path.metadata()?;
-            let content = contents.and_then(|contents| contents.get(path.as_os_str())).copied();
-            files.push((name, Input { version: FileVersion::of(&file), mode: file.mode(), content }));
+            let file = statat(&top, &name, AtFlags::empty())?;
+            let content = contents.and_then(|contents| contents.get(own.join(&name).as_os_str())).copied();
+            files.push((name, Input { version: FileVersion::of_stat(&file), mode: file.st_mode, content }));
         }
         if contents.is_some() {
             await_next_tick(own)?;
@@ -144,8 +147,10 @@ impl Snapshot {
         if let Some(setup_time) = self.setup_time {
             outputs.forget(|path| setup_time.has_written(&dir.join(path)));
         }
-        let has_true_times = !open_dir(dir).is_ok_and(is_in_memory);
-        let is_input = |path: &str, links| self.has_file(dir, path, links, has_true_times);
+        let top = open_dir(dir).ok();
+        let has_true_times = !top.as_ref().is_some_and(is_in_memory);
+        let is_input =
+            |path: &str, links| top.as_ref().is_some_and(|top| self.has_file(dir, top, path, links, has_true_times));
         outputs.files.retain(|(path, links)| !is_within(path, &self.data) && !is_input(path, *links));
         outputs.links.retain(|(path, target)| !is_within(path, &self.data) && self.links.get(path) != Some(target));
         outputs.directories.retain(|(path, _)| !is_within(path, &self.data) && !self.directories.contains(path));
@@ -166,14 +171,22 @@ impl Snapshot {
         let mut found = find_among_inputs(dir, view, &mut enters, stop)?;
         let other_inputs = self.files.iter().filter(|(path, _)| !self.data.contains(*path));
         let other_inputs: BTreeSet<u64> = other_inputs.map(|(_, input)| input.version.stamp().inode()).collect();
-        let is_new = |file: Metadata| {
-            // `tar` and `cp -p` give a new file an old time of modification, so its birth counts too.
-            let is_later = [file.modified(), file.created()].into_iter().flatten().any(|time| time > start);
+        let Ok(top) = open_dir(dir) else { return Ok(found) };
+        let start = start.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let start = (start.as_secs().cast_signed(), start.subsec_nanos());
+        let is_new = |file: Statx| {
+            // `tar` and `cp -p` give a new file an old time of modification, so its birth counts too. It is 0 if it is unknown.
+            let [modified, created] = [file.stx_mtime, file.stx_btime].map(|time| (time.tv_sec, time.tv_nsec));
+            let is_file = FileType::from_raw_mode(file.stx_mode.into()).is_file();
             // Within the tick of the start, only the files that the node has linked from its cache can have that time too.
-            let is_early = file.is_file() && file.nlink() == 1 && file.modified().is_ok_and(|time| time == start);
-            is_later || is_early || other_inputs.contains(&file.ino())
+            let is_early = is_file && file.stx_nlink == 1 && modified == start;
+            modified.max(created) > start || is_early || other_inputs.contains(&file.stx_ino)
         };
-        found.retain(|path| is_within(path, &self.data) && dir.join(path).symlink_metadata().is_ok_and(is_new));
+        let look =
+            |path: &str| statx(&top, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS | StatxFlags::BTIME);
+        found.retain(|path| {
+            is_within(path, &self.data) && look(path).map_or_else(|error| error != Errno::NOENT, is_new)
+        });
         Ok(found)
     }
 
@@ -195,17 +208,17 @@ impl Snapshot {
     }
 
     /// Whether the file is an input that the job has neither written nor touched.
-    fn has_file(&self, dir: &Path, path: &str, links: Links, has_true_times: bool) -> bool {
+    fn has_file(&self, dir: &Path, top: impl AsFd, path: &str, links: Links, has_true_times: bool) -> bool {
         let Some(input) = self.files.get(path) else { return false };
-        let Ok(found) = dir.join(path).metadata() else { return false };
-        let version = FileVersion::of(&found);
-        if version.stamp() != input.version.stamp() || found.mode() != input.mode {
+        let Ok(found) = statat(top, path, AtFlags::empty()) else { return false };
+        let version = FileVersion::of_stat(&found);
+        if version.stamp() != input.version.stamp() || found.st_mode != input.mode {
             return false;
         }
         input.content.is_none()
             || version == input.version && version.has_fine_times() && has_true_times
             || open_below(dir, Path::new(path), links)
-                .and_then(|file| id_of(file, found.len()))
+                .and_then(|file| id_of(file, version.stamp().size()))
                 .is_ok_and(|id| Some(id) == input.content)
     }
 }

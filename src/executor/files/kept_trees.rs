@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, CWD, IFlags, Timespec, Timestamps, UTIME_NOW};
+use rustix::fs::{AtFlags, IFlags, Timespec, Timestamps, UTIME_NOW};
 
 use super::placing::InputFile;
 use crate::reaping::directory_users::may_be_in_use;
@@ -192,6 +192,7 @@ impl TreeReuse {
 
     /// Returns the files that must still be written. Blocks.
     pub(super) fn reuse_copies(&self, files: Vec<InputFile>, is_data: bool) -> io::Result<Vec<InputFile>> {
+        let top = File::open(&self.own)?;
         let mut missing = Vec::new();
         for input in files {
             let wanted = (input.file.id, input.file.size, input.mode | libc::S_IFREG);
@@ -205,7 +206,8 @@ impl TreeReuse {
                 last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_NOW },
                 last_modification: Timespec::try_from(modified.unwrap_or_default()).map_err(io::Error::other)?,
             };
-            rustix::fs::utimensat(CWD, &input.path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            let name = self.name_of(&input.path).unwrap_or_default();
+            rustix::fs::utimensat(&top, name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
         }
         Ok(missing)
     }

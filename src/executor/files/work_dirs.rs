@@ -370,16 +370,24 @@ pub(crate) fn entries_of(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// All files and directories below a directory. Links are not followed.
 pub(crate) fn paths_below(dir: &Path) -> Vec<PathBuf> {
-    let (mut paths, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+    entries_below(dir).map(|entry| entry.path()).collect()
+}
+
+/// The same as entries, whose `metadata` need not walk the whole path.
+pub(crate) fn entries_below(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
+    let (mut current, mut unread) = (fs::read_dir(dir).ok(), Vec::new());
+    std::iter::from_fn(move || {
+        loop {
+            let Some(entry) = current.iter_mut().flatten().flatten().next() else {
+                current = fs::read_dir(unread.pop()?).ok();
+                continue;
+            };
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                dirs.push(entry.path());
+                unread.push(entry.path());
             }
-            paths.push(entry.path());
+            return Some(entry);
         }
-    }
-    paths
+    })
 }
 
 fn has_original_owner_and_mode(dir: &Path) -> io::Result<bool> {

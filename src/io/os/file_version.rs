@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Mode, OFlags, Stat};
 use serde::{Deserialize, Serialize};
 
 /// The time after which a further change gives a file other times.
@@ -52,6 +52,12 @@ pub struct FileVersion(Stamp, i64, i64);
 impl FileVersion {
     pub fn of(file: &Metadata) -> Self {
         Self(Stamp::of(file), file.ctime(), file.ctime_nsec())
+    }
+
+    /// For `statat`, which finds a file quicker than a whole path does.
+    pub fn of_stat(file: &Stat) -> Self {
+        let stamp = Stamp(file.st_ino, file.st_size.cast_unsigned(), file.st_mtime, file.st_mtime_nsec.cast_signed());
+        Self(stamp, file.st_ctime, file.st_ctime_nsec.cast_signed())
     }
 
     pub fn stamp(self) -> Stamp {
@@ -131,6 +137,16 @@ mod tests {
     fn version_settles_after_a_tick_of_its_clock() {
         assert!(!is_settled(FINE, FINE, 1_000_130) && is_settled(FINE, FINE, 1_000_150));
         assert!(!is_settled((5, 0), (1_000, 0), 1_002_000) && is_settled((5, 0), (1_000, 0), 1_002_020));
+    }
+
+    #[test]
+    fn both_ways_to_look_at_a_file_give_one_version() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(9).and_then(|()| file.set_modified(UNIX_EPOCH + Duration::new(5, 6))).unwrap();
+        assert_eq!(
+            FileVersion::of_stat(&rustix::fs::fstat(&file).unwrap()),
+            FileVersion::of(&file.metadata().unwrap())
+        );
     }
 
     #[test]
