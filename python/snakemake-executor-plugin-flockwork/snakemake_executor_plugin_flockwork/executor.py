@@ -155,9 +155,10 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
         return arguments
 
     def _handle_unsent_files(self, job: Any, plan: Plan, sources: Sources) -> None:
-        """A rule that scans a directory would succeed with a part of its files. Placeholders make it fail instead."""
+        """A rule that scans a directory must not miss files, so it gets them or their placeholders."""
         for member in members_of(job):
             plan.inputs |= UnsentFiles(plan, sources).sendable_named_by(member)
+            plan.inputs.update(UnsentFiles(plan, sources).earlier_results_named_by(member))
         unsent = UnsentFiles(plan, sources)
         for member in members_of(job):
             plan.placeholders.update(islice(unsent.paths_named_by(member), MAX_PLACEHOLDERS))

@@ -9,13 +9,15 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from .plan import Plan
+from .plan import Plan, has_flag
 from .sources import Sources, absolute
 
 WORD = re.compile(r"""[^\s\0'"`‘’=:,;|&<>()]+""")
 QUOTED = re.compile(r"""(?<=['"‘])[^\n'"’]+(?=['"’])""")
 MKDIR = re.compile(r"\bmkdir\s[^\n;&|]*")
 LOG_TAIL_BYTES = 8 << 10
+# The limit for the results of earlier steps that a rule gets because it names their directory.
+MAX_SCANNED_BYTES = 1 << 30
 
 
 class UnsentFiles:
@@ -28,6 +30,19 @@ class UnsentFiles:
         """Returns the single files that a rule names and may get. Without one, `test -f FILE` would just skip it."""
         files = (absolute(word) for word, _ in self._files_by_word(job) if os.path.isfile(word))
         return self._sources.sendable.intersection(files)
+
+    def earlier_results_named_by(self, job: Any) -> Iterator[Path]:
+        """Returns the files of earlier steps that a rule such as MultiQC would find by a scan, the smallest first."""
+        # A rule with wildcards mostly names a directory to write there, and each of its many jobs would get a copy.
+        if job.wildcards_dict or not (named := set(self.paths_named_by(job))):
+            return
+        earlier = _lasting_products_before(job)
+        results = (path for path in named if not earlier.isdisjoint([path, *path.parents]))
+        sizes = {path: path.stat().st_size for path in results if path.is_file()}
+        room = MAX_SCANNED_BYTES
+        for path in sorted(sizes, key=sizes.__getitem__):
+            if (room := room - sizes[path]) >= 0:
+                yield path
 
     def named_by_rule(self, job: Any) -> list[str]:
         """Describes the files, directories and patterns in `shell:` and `params:` that do not travel whole."""
@@ -71,6 +86,18 @@ class UnsentFiles:
 
     def _is_missed(self, parent: str, entry: str) -> bool:
         return not entry.startswith((".", "__pycache__")) and absolute(Path(parent, entry)) not in self._on_node
+
+
+def _lasting_products_before(job: Any) -> set[Path]:
+    """Returns the outputs and logs that exist at the start of a job in each local run too."""
+    earlier: set[Any] = set()
+    unvisited = [job]
+    while unvisited:
+        new = set(job.dag.job_dependencies(unvisited.pop())) - earlier
+        earlier |= new
+        unvisited += new
+    products = (file for step in earlier for file in step.products())
+    return {absolute(file) for file in products if not has_flag(file, "temp", "pipe", "service")}
 
 
 def _texts_of(values: Iterable[object]) -> Iterator[str]:

@@ -70,7 +70,8 @@ def files(laptop: Machine, _: Hosts) -> None:
     assert "cannot take their place" not in log, log
     laptop.run("diff here/notes there/notes && test -e there/stray")
     warnings = re.findall(r"rule (\w+) names files that its node does not get: (\S+)", log)
-    assert sorted(warnings) == [("link", "out"), ("upper", "out")], log
+    # `link` gets the log of the step before it, and lacks a file only if a step beside it has been quicker.
+    assert sorted(warnings) in ([("upper", "out")], [("link", "out"), ("upper", "out")]), log
     laptop.run("diff -r here/out there/out; grep max_rss there/split.tsv; test ! -w there/out/all*")
     assert "Nothing to be done" in laptop.run(command).stderr
 
@@ -97,6 +98,7 @@ def failures(laptop: Machine, _: Hosts) -> None:
     assert laptop.run(f"cd failures; {SINGLE} optional >&2; cat optional").stdout == "2097152\n"
     laptop.run("cd failures; mkdir qc; echo qc >.flockworkignore; echo report >qc/report; echo mine >.mine")
     assert "cat: qc/report: No such file" in laptop.run(f"cd failures; {SINGLE} scan", expect=1).stderr
+    assert laptop.run(f"cd failures; {SINGLE} report >&2; cat report").stdout == "a\nb\n"
     kept = laptop.run(f"cd failures; {SINGLE} scribble >&2; cat .mine .snakemake/undeclared/*/*").stdout
     assert kept == "mine\ntheirs\n"
     assert "resource `gpu_model`" in laptop.run(f"cd failures; {SINGLE} model", expect=1).stderr

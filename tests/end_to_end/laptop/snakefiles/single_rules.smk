@@ -27,6 +27,18 @@ rule scan:
     shell: "mkdir -p qc; find qc ! -type d | xargs -r cat >{output}"
 
 
+rule sample:
+    output: "samples/{name}.done"
+    log: "samples/{name}.log"
+    shell: "echo {wildcards.name} >{log}; touch {output}"
+
+
+rule report:
+    input: expand("samples/{name}.done", name=["a", "b"])
+    output: "report"
+    shell: "find samples -type f | sort | xargs cat >{output}"
+
+
 rule scribble:
     shell: "echo theirs >.mine"
 
