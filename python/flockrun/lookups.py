@@ -119,7 +119,7 @@ def _wrap(name: str, note: Callable[[str, tuple[Any, ...]], None]) -> None:
             functions.add(wrapper)
     # Python 3.10 and 3.13 have copied the function at an import.
     for module, holder in [("pathlib", "_NormalAccessor"), ("glob", "_StringGlobber")]:
-        if getattr(copier := getattr(sys.modules[module], holder, None), name, None) is original:
+        if getattr(copier := getattr(sys.modules.get(module), holder, None), name, None) is original:
             setattr(copier, name, staticmethod(wrapper))
 
 
