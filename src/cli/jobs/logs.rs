@@ -107,6 +107,9 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
             note(&warning);
         }
         if let Some(failed) = failed {
+            if !args.follow {
+                note_failed_start(&failed);
+            }
             Box::pin(note_newer_retry(&client, &failed)).await;
         }
         code = match shown {
@@ -118,6 +121,15 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
         write_stderr("hint: with --partial, the exit code is 0 even if output is missing\n");
     }
     Ok(code)
+}
+
+/// Says why a job has no output. A shell would print that to standard error, with the same exit codes.
+fn note_failed_start(job: &JobView) {
+    if let Some(attempt) = job.representative_attempt().filter(|attempt| attempt.started_at.is_none())
+        && matches!(job.exit_code, Some(126 | 127))
+    {
+        note(&format!("{} did not start: {}", job.shown_id(), attempt.reason));
+    }
 }
 
 /// The output of an unfinished array or flow has gaps that a reader cannot see.
@@ -323,6 +335,9 @@ async fn logs_of(
                 never = show_status(client, id, None, None) => never,
                 job = reader.follow() => job?,
             };
+            if name.is_none() {
+                note_failed_start(&job);
+            }
             reader.incomplete(job.representative_attempt().map(|attempt| attempt.number))
         }
         OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl => {

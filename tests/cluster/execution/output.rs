@@ -54,6 +54,18 @@ async fn short_output_is_in_order_on_every_node_and_leaves_no_file() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn logs_says_why_a_job_did_not_start() {
+    let cluster = Cluster::of(1).await;
+    let id = cluster.submit(0, json!({"command": ["no-such-program"]})).await;
+    for arguments in [&["logs", "-f", &id][..], &["logs", &id]] {
+        let logs = cluster.flockwork(&[0], arguments).await;
+        assert!(logs.out.is_empty() && logs.err.contains("no-such-program"), "{}", logs.err);
+        assert_eq!(logs.err.matches("did not start").count(), 1, "{}", logs.err);
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn output_lost_to_a_full_disk_is_reported_as_an_error() {
     let mut cluster = Cluster::of(1).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "8m").await else { return };
