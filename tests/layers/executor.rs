@@ -443,7 +443,9 @@ async fn newest_output_is_kept_if_it_exceeds_the_limit() {
     // After the logs of the job are removed, nothing is left.
     test.executor.sweep(key.job);
     test.close().await;
-    assert_eq!(files_below(test.dir.path()), [test.dir.path().join("id")]);
+    let mut left = files_below(test.dir.path());
+    left.sort();
+    assert_eq!(left, ["boots", "id"].map(|name| test.dir.path().join(name)));
     let unknown = test.executor.read_log(request(key, Stream::Stdout, 0)).await.unwrap_err();
     assert!(unknown.contains("no log"), "{unknown}");
 }
