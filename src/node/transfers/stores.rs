@@ -197,7 +197,11 @@ impl Transfers {
                 self.handle.store_file_at(Some(me), content.clone(), Some(piece.clone()), request.clone()).await;
             request.is_repeated = true;
             let receipt = match stored {
-                Err(error) if error.is_late_write() && begun.elapsed() < MAX_REPLICA_WAIT => continue,
+                Err(error) if error.is_late_write() && begun.elapsed() < MAX_REPLICA_WAIT => {
+                    // The wait for this node's own disk must not use up the time of the other replicas.
+                    last_progress = Instant::now();
+                    continue;
+                }
                 stored => stored?,
             };
             if receipt.stored >= receipt.wanted || begun.elapsed() > COPY_TIMEOUT {
