@@ -38,8 +38,10 @@ def missing(source: Path, program: Path) -> set[str]:
 def documented_options(source: Path, commands: set[str]) -> Iterator[str]:
     """Returns the commands, and each option with its command if the manual shows the two together."""
     table = (source / "docs/reference/commands.md").read_text().partition("\n## ")[0]
-    first_cells = "".join(re.findall(r"^\| `[^|]*", table, re.MULTILINE))
-    yield from (f"command {name}" for name in re.findall(r"[|,] `([a-z][a-z-]*)", first_cells))
+    for cell in re.findall(r"^\| (`[a-z][^|]*)", table, re.MULTILINE):
+        names = re.findall(r"(?:^|, )`([a-z][a-z-]*)", cell)
+        lists_subcommands = re.match(r"`[a-z-]+ [a-z]", cell)  # as in "`queue ls`, `set`"
+        yield from (f"command {name}" for name in (names[:1] if lists_subcommands else names))
     pages = [page for page in source.glob("docs/*/*.md") if page.parent.name not in OTHER_FOLDERS]
     manual = "".join(page.read_text() for page in [source / "README.md", *pages])
     for command, rest in re.findall(r"(?:\bflockwork |`)([a-z-]+) ([^`'\"|;#$\n]*)", manual):
