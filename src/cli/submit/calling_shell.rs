@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use flockwork_io::procfs;
 use rustix::process::Pid;
@@ -33,7 +33,8 @@ pub(super) fn may_hand_on_input(caller: Pid, shares_input: impl Fn(Pid) -> bool)
             return true;
         }
         let parent = procfs::Stat::of(process).and_then(|stat| procfs::pid(stat.parent()?));
-        let is_no_loop = has_read_nothing(process) || script.is_some_and(|script| !may_loop_over_input(&script));
+        let is_no_loop = has_read_nothing(process)
+            || script.is_some_and(|script| !may_loop_over_input(&script, is_redirected(process, parent)));
         match parent {
             Some(parent) if is_no_loop => (topmost, process) = (process, parent),
             Some(_) | None => return false,
@@ -56,6 +57,21 @@ fn has_read_nothing(shell: Pid) -> bool {
     is_shell(shell) && is_zero(shell) && !is_zero(rustix::process::getpid())
 }
 
+/// Whether the shell may be within `LIST | while ...` or `while ... done <FILE`. The first is a subshell, and for the second
+/// it keeps its earlier input in a descriptor above 9, beside that of its script.
+fn is_redirected(shell: Pid, parent: Option<Pid>) -> bool {
+    let line = procfs::read(shell, "cmdline").unwrap_or_default();
+    let is_script = |path: PathBuf| line.split('\0').any(|word| Path::new(word).file_name() == path.file_name());
+    let own_link = |link: &Path| Path::new("/proc/self/fd").join(link.file_name()?).read_link().ok();
+    let is_inherited = |link: &Path| link.read_link().ok() == own_link(link);
+    parent.is_none_or(|parent| procfs::read(parent, "cmdline").is_none_or(|of_parent| of_parent == line))
+        || high_descriptors(shell).any(|link| !link.read_link().is_ok_and(is_script) && !is_inherited(&link))
+}
+
+fn high_descriptors(shell: Pid) -> impl Iterator<Item = PathBuf> {
+    procfs::descriptors(shell).filter(|link| link.file_name().is_some_and(|number| number.len() > 1))
+}
+
 /// Returns the text after `-c`, or that of the script file. `None` for a shell that reads its commands from its input.
 fn script_of(shell: Pid) -> Option<String> {
     let line = procfs::read(shell, "cmdline").filter(|_| is_shell(shell))?;
@@ -65,9 +81,9 @@ fn script_of(shell: Pid) -> Option<String> {
         return Some(line.replace('\0', "\n"));
     }
     // After a `cd`, only its descriptor leads to the file. Shells keep that above 9.
-    let open = procfs::descriptors(shell).filter(|link| link.file_name().is_some_and(|number| number.len() > 1));
     let name = PathBuf::from(first).file_name()?.to_owned();
-    let open = open.filter(|link| link.read_link().is_ok_and(|path| path.file_name() == Some(&name)));
+    let open =
+        high_descriptors(shell).filter(|link| link.read_link().is_ok_and(|path| path.file_name() == Some(&name)));
     let mut files = open.chain([PathBuf::from(format!("/proc/{shell}/cwd")).join(first)]);
     let file = files.find(|file| file.metadata().is_ok_and(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES));
     fs::read_to_string(file?).ok()
@@ -78,16 +94,32 @@ fn gives_here_document(line: &str) -> bool {
     before.split_whitespace().any(|word| ["run", "submit"].contains(&word)) && !before.trim_end().ends_with("done")
 }
 
-fn may_loop_over_input(script: &str) -> bool {
+/// A loop with an input of its own counts only if the shell `is_redirected`.
+fn may_loop_over_input(script: &str, is_redirected: bool) -> bool {
     // A script that leaves this command to the files that it loads may have its loop there too.
     let is_caller = script.contains("flockwork");
     let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let mut open_loops = 0_usize;
-    lines.flat_map(|line| line.split([';', '&', '|'])).any(|command| {
+    let text = lines.collect::<Vec<_>>().join("\n").replace("||", ";");
+    // For each open loop, whether it follows a pipe, and whether it reads.
+    let (mut loops, mut is_piped) = (Vec::<(bool, bool)>::new(), false);
+    for command in text.split_inclusive([';', '&', '|', '\n']).filter(|command| !command.trim().is_empty()) {
         let has =
             |words: &[&str]| command.split(|sign: char| !sign.is_alphanumeric()).any(|word| words.contains(&word));
-        let first = command.split_whitespace().next().unwrap_or_default();
-        open_loops = (open_loops + usize::from(has(&LOOPS))).saturating_sub(usize::from(first == "done"));
-        open_loops > 0 && has(&READERS) || !is_caller && (first == "." || has(&["source", "eval"]))
-    })
+        let first = command.split([' ', '\t', '<', ';', '&', '|', '\n']).find(|word| !word.is_empty());
+        if !is_caller && (first == Some(".") || has(&["source", "eval"])) {
+            return true;
+        }
+        loops.extend(has(&LOOPS).then_some((is_piped, false)));
+        if let Some((_, reads)) = loops.last_mut() {
+            *reads |= has(&READERS);
+        }
+        if first == Some("done")
+            && let Some((follows_pipe, true)) = loops.pop()
+            && (is_redirected || !follows_pipe && !command.contains('<'))
+        {
+            return true;
+        }
+        is_piped = command.ends_with('|');
+    }
+    loops.iter().any(|(_, reads)| *reads)
 }

@@ -250,3 +250,19 @@ async fn pipe_into_a_function_or_a_wrapper_is_refused_unless_a_loop_reads_it() {
         assert_eq!(typed("seq 0 2 | grep $(g)").await.success(), "0\n");
     }
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn loop_with_its_own_input_does_not_hide_a_pipe_into_its_script() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let each = "while read n; do flockwork run -- echo $n; done";
+    let loops =
+        [("sh", format!("seq 2 |\n {each}")), ("sh", format!("{each} <rows")), ("bash", format!("{each} < <(seq 2)"))];
+    std::fs::write(desk.path("rows"), "1\n2\n").unwrap();
+    for (shell, own_loop) in loops {
+        std::fs::write(desk.path("wrapper"), format!("{own_loop}\nflockwork run -- wc -l\n")).unwrap();
+        let ran = desk.shell(&format!("seq 3 | {shell} wrapper")).await;
+        assert!(ran.out.starts_with("1\n2\n") && ran.code != Some(0) && ran.err.contains("-i"), "{own_loop}: {ran:?}");
+    }
+}
