@@ -18,6 +18,8 @@ MKDIR = re.compile(r"\bmkdir\s[^\n;&|]*")
 LOG_TAIL_BYTES = 8 << 10
 # The limit for the results of earlier steps that a rule gets because it names their directory.
 MAX_SCANNED_BYTES = 1 << 30
+# A rule with wildcards mostly names a directory to write there, and each of its many jobs gets a copy.
+MAX_SCANNED_BYTES_WITH_WILDCARDS = 32 << 20
 
 
 class UnsentFiles:
@@ -33,13 +35,14 @@ class UnsentFiles:
 
     def earlier_results_named_by(self, job: Any) -> Iterator[Path]:
         """Returns the files of earlier steps that a rule such as MultiQC would find by a scan, the smallest first."""
-        # A rule with wildcards mostly names a directory to write there, and each of its many jobs would get a copy.
-        if job.wildcards_dict or not (named := set(self.paths_named_by(job))):
+        named = {absolute(name) for word, _ in self._files_by_word(job) for name in _names_for(word)}
+        if not named:
             return
         earlier = _lasting_products_before(job)
-        results = (path for path in named if not earlier.isdisjoint([path, *path.parents]))
-        sizes = {path: path.stat().st_size for path in results if path.is_file()}
-        room = MAX_SCANNED_BYTES
+        in_both = (os.path.relpath(path) for path in _within(earlier, named) | _within(named, earlier))
+        files = (absolute(file) for name in in_both for file in self._files_at(name))
+        sizes = {path: path.stat().st_size for path in files if path.is_file()}
+        room = MAX_SCANNED_BYTES_WITH_WILDCARDS if job.wildcards_dict else MAX_SCANNED_BYTES
         for path in sorted(sizes, key=sizes.__getitem__):
             if (room := room - sizes[path]) >= 0:
                 yield path
@@ -59,10 +62,7 @@ class UnsentFiles:
     def _files_by_word(self, job: Any) -> Iterator[tuple[str, Iterator[str]]]:
         for word in {word for text in _texts_of([job.shellcmd, job.params]) for word in _words_of(text)}:
             if self._is_unsent(word):
-                # A lone `*` is more often a multiplication, and `.*` a regular expression.
-                is_pattern = re.search(r"\w", word) and not os.path.exists(word)
-                names = glob.iglob(word) if is_pattern else [word]
-                yield word, (file for name in names for file in self._files_at(name))
+                yield word, (file for name in _names_for(word) for file in self._files_at(name))
 
     def named_by_failure(self, output: str) -> list[str]:
         """Searches the output of the job, and the ends of its `log:` files."""
@@ -86,6 +86,16 @@ class UnsentFiles:
 
     def _is_missed(self, parent: str, entry: str) -> bool:
         return not entry.startswith((".", "__pycache__")) and absolute(Path(parent, entry)) not in self._on_node
+
+
+def _within(paths: set[Path], others: set[Path]) -> set[Path]:
+    return {path for path in paths if not others.isdisjoint([path, *path.parents])}
+
+
+def _names_for(word: str) -> Iterable[str]:
+    # A lone `*` is more often a multiplication, and `.*` a regular expression.
+    is_pattern = re.search(r"\w", word) and not os.path.exists(word)
+    return glob.iglob(word) if is_pattern else [word]
 
 
 def _lasting_products_before(job: Any) -> set[Path]:

@@ -99,6 +99,7 @@ def failures(laptop: Machine, _: Hosts) -> None:
     laptop.run("cd failures; mkdir qc; echo qc >.flockworkignore; echo report >qc/report; echo mine >.mine")
     assert "cat: qc/report: No such file" in laptop.run(f"cd failures; {SINGLE} scan", expect=1).stderr
     assert laptop.run(f"cd failures; {SINGLE} report >&2; cat report").stdout == "a\nb\n"
+    assert laptop.run(f"cd failures; {SINGLE} report-c >&2; cat report-c").stdout == "c\n"
     kept = laptop.run(f"cd failures; {SINGLE} scribble >&2; cat .mine .snakemake/undeclared/*/*").stdout
     assert kept == "mine\ntheirs\n"
     assert "resource `gpu_model`" in laptop.run(f"cd failures; {SINGLE} model", expect=1).stderr

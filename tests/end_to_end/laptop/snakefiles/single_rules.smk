@@ -39,6 +39,12 @@ rule report:
     shell: "find samples -type f | sort | xargs cat >{output}"
 
 
+rule report_of_one:
+    input: "samples/{name}.done"
+    output: "report-{name}"
+    shell: "find samples -type f -name '{wildcards.name}.*' | xargs cat >{output}"
+
+
 rule scribble:
     shell: "echo theirs >.mine"
 
