@@ -56,6 +56,8 @@ pub(super) struct Pod {
     pub(super) cache_dir: OnceLock<Arc<CacheDir>>,
     /// The cached files to which the pod has hard links. They stay until the pod has ended.
     pub(super) linked_files: Mutex<Vec<Arc<CachedFile>>>,
+    /// Whether these were found unchanged after the end of the processes.
+    pub(super) has_intact_data: AtomicBool,
     /// The cached directories that the pod gets as mounts, by their paths in its directory.
     pub(super) mounted_trees: Mutex<BTreeMap<PathBuf, Arc<CachedFile>>>,
     pub(super) worker: WorkerLink,
@@ -125,6 +127,7 @@ impl Pod {
             api_token: OnceLock::new(),
             cache_dir: OnceLock::new(),
             linked_files: Mutex::default(),
+            has_intact_data: AtomicBool::new(false),
             mounted_trees: Mutex::default(),
             worker: WorkerLink::default(),
             activity: Activity::new(start),

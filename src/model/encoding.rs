@@ -3,11 +3,12 @@
 //! An optimized crate compiles its own copy of all generic code that it calls. So other crates read and write jobs
 //! through the plain functions of this file.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use serde::de::{self, SeqAccess, Visitor};
+use serde::de::{self, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::job::{Job, Submission};
@@ -104,6 +105,30 @@ pub fn at_most<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>
     }
 
     deserializer.deserialize_seq(ListVisitor::<T, MAX>(PhantomData))
+}
+
+/// Reads a map that was written in the order of its keys. Serde's own code searches the place of each entry.
+///
+/// # Errors
+/// An entry cannot be read.
+pub fn sorted_map<'de, D: Deserializer<'de>, V: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, V>, D::Error> {
+    struct MapVisitor<V>(PhantomData<V>);
+
+    impl<'de, V: Deserialize<'de>> Visitor<'de> for MapVisitor<V> {
+        type Value = BTreeMap<String, V>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a map")
+        }
+
+        fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
+            std::iter::from_fn(|| entries.next_entry().transpose()).collect()
+        }
+    }
+
+    deserializer.deserialize_map(MapVisitor(PhantomData))
 }
 
 /// Reads a value into shared memory. Serde's own code for `Arc` reads the value into a `Box` first, and copies it.

@@ -18,7 +18,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,9 @@ const SLACK_DIVISOR: u64 = 16;
 
 /// How far the modification time of a new file is set back. So each later write changes it, also with coarse time stamps.
 const BACKDATING: Duration = Duration::from_secs(2);
+
+/// For so long, the search of a directory at the end of one job serves for the start of the next one.
+const SEARCH_VALIDITY: Duration = Duration::from_millis(500);
 
 /// A directory counts with at most this size, because a client can state any.
 const MAX_TREE_BYTES: u64 = 1 << 44;
@@ -95,6 +98,8 @@ pub(crate) struct CachedFile {
     place: Place,
     original: Original,
     is_damaged: AtomicBool,
+    /// When the last look at all files of a directory began.
+    searched_at: Mutex<Option<Instant>>,
     /// The files of the cache to which a directory has hard links.
     parts: Vec<Arc<Self>>,
 }
@@ -115,6 +120,10 @@ impl From<&Metadata> for Original {
 }
 
 impl CachedFile {
+    fn new(place: Place, original: Original, parts: Vec<Arc<Self>>) -> Self {
+        Self { place, original, is_damaged: AtomicBool::new(false), searched_at: Mutex::default(), parts }
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.place.path
     }
@@ -136,8 +145,15 @@ impl CachedFile {
         is_intact
     }
 
+    /// Like [`check`](Self::check), for a directory. A write that this misses makes the job fail at its end. Blocks.
+    pub(crate) fn check_unless_recent(&self) -> bool {
+        let is_recent = self.searched_at.lock().is_some_and(|at| at.elapsed() < SEARCH_VALIDITY);
+        if is_recent { !self.is_damaged.load(Ordering::Relaxed) } else { self.check() }
+    }
+
     fn has_content_of(&self, found: &Metadata) -> bool {
         if found.is_dir() {
+            let begun = Instant::now();
             // The directory got its time after all its files.
             let is_intact = |found: Metadata| {
                 !found.is_file()
@@ -145,6 +161,7 @@ impl CachedFile {
             };
             let is_intact = entries_below(self.path()).all(|entry| entry.metadata().is_ok_and(is_intact));
             self.is_damaged.fetch_or(!is_intact, Ordering::Relaxed);
+            *self.searched_at.lock() = Some(begun);
             return is_intact;
         }
         found.len() == self.original.size && Original::from(found).modified == self.original.modified
@@ -253,7 +270,7 @@ impl FileCache {
             close_written(written, &place.path, None)?;
             // A client can state any size.
             place.resize(bytes_on_disk(original.size));
-            Ok(CachedFile { place, original, is_damaged: AtomicBool::new(false), parts: Vec::new() })
+            Ok(CachedFile::new(place, original, Vec::new()))
         });
         Ok(Some(Arc::clone(slot.insert(Arc::new(completed.await?)))))
     }
@@ -295,12 +312,8 @@ impl FileCache {
             place.resize(directory.size.saturating_sub(parts.iter().map(|part| part.size()).sum()).min(MAX_TREE_BYTES));
             fs::File::open(&place.path)?.set_modified(SystemTime::now())?;
             std::thread::sleep(STAMP_TICK);
-            Ok(CachedFile {
-                original: Original::from(&place.path.metadata()?),
-                place,
-                is_damaged: AtomicBool::new(false),
-                parts,
-            })
+            let original = Original::from(&place.path.metadata()?);
+            Ok(CachedFile { searched_at: Mutex::new(Some(Instant::now())), ..CachedFile::new(place, original, parts) })
         });
         Ok(Arc::clone(slot.insert(Arc::new(completed.await?))))
     }

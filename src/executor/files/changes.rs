@@ -6,7 +6,7 @@
 //!   too, so in that case the content decides. It always does in a tmpfs. For a small directory without `sync`, the size
 //!   and the time decide alone.
 //! - A directory of `data` can have a million files, so only `sync` lists them, to learn of deletions. Otherwise their
-//!   times tell the new ones. A mounted directory is empty for the node, and costs nothing.
+//!   times tell the new ones, unless [no directory has changed](super::linked_trees). A mounted directory is empty for the node, and costs nothing.
 //! - Each file is looked up from the open directory, because the whole path has some twenty parts.
 //! - New environments and caches are not searched. Those that came with the inputs are.
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
@@ -25,7 +25,8 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, open_dir};
-use super::kept_trees::Entry;
+use super::kept_trees::{Entry, ReusedCopies};
+use super::linked_trees::DirectoryVersions;
 use super::search::{Links, Outputs, changed, find_among_inputs};
 use crate::software::SetupTime;
 use flockwork_io::file_version::{FileVersion, STAMP_TICK, is_in_memory};
@@ -47,11 +48,17 @@ pub(super) type ContentIds = HashMap<OsString, ObjectId>;
 /// The working directory of a job before its start.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Snapshot {
+    #[serde(deserialize_with = "flockwork_model::encoding::sorted_map")]
     files: BTreeMap<String, Input>,
     links: BTreeMap<String, String>,
     directories: BTreeSet<String>,
     /// The paths of the read-only inputs whose files are not listed.
     data: BTreeSet<String>,
+    /// The inputs that consist of hard links to the cache.
+    #[serde(default)]
+    linked: BTreeMap<String, DirectoryVersions>,
+    #[serde(skip)]
+    unchanged_data: BTreeSet<String>,
     /// When the snapshot was saved, by the clock of the file system.
     #[serde(skip)]
     taken_at: Option<SystemTime>,
@@ -68,12 +75,24 @@ struct Input {
 
 impl Snapshot {
     /// Lists the directory `own`, except for `data`. With `contents`, each later write changes the version of a file. Blocks.
-    pub(super) fn take(own: &Path, data: BTreeSet<String>, contents: Option<&ContentIds>) -> io::Result<Self> {
+    pub(super) fn take(
+        own: &Path,
+        data: BTreeSet<String>,
+        contents: Option<&ContentIds>,
+        copies: ReusedCopies,
+        linked: BTreeMap<String, DirectoryVersions>,
+    ) -> io::Result<Self> {
         let mut enters = |path: &Path| !path.to_str().is_some_and(|path| data.contains(path));
         let found = find_among_inputs(own, &View::OfNode, &mut enters, &CancellationToken::new())?;
         let mut files = Vec::with_capacity(found.files.len());
         let top = open_dir(own)?;
+        // No file is newer than this, which saves a look at each of the copies.
+        let clock = if copies.is_empty() { 0 } else { read_clock(own)? };
         for (name, _) in found.files {
+            if let Some(&(stamp, mode, content)) = copies.get(&name) {
+                files.push((name, Input { version: FileVersion::as_of(stamp, clock), mode, content: Some(content) }));
+                continue;
+            }
             let file = statat(&top, &name, AtFlags::empty())?;
             let content = contents.and_then(|contents| contents.get(own.join(&name).as_os_str())).copied();
             files.push((name, Input { version: FileVersion::of_stat(&file), mode: file.st_mode, content }));
@@ -83,7 +102,7 @@ impl Snapshot {
         }
         let directories = found.directories.into_iter().map(|(path, _)| path).collect();
         let links = found.links.into_iter().collect();
-        Ok(Self { files: files.into_iter().collect(), links, directories, data, taken_at: None, setup_time: None })
+        Ok(Self { files: files.into_iter().collect(), links, directories, data, linked, ..Self::default() })
     }
 
     /// Blocks.
@@ -111,6 +130,14 @@ impl Snapshot {
             setup_time,
             ..serde_json::from_slice(&fs::read(&path)?)?
         })
+    }
+
+    /// Spares the search of the linked directories in `dir` that have the same entries as before. Call this only if
+    /// the cache has found its files unchanged. Blocks.
+    pub(super) fn skip_unchanged_links(&mut self, dir: &Path) {
+        let Ok(top) = open_dir(dir) else { return };
+        let unchanged = self.linked.iter().filter(|(_, versions)| versions.hold_in(&top));
+        self.unchanged_data = unchanged.map(|(name, _)| name.clone()).collect();
     }
 
     /// Adds the changes in `dir` to the matches of `files_out`, and removes the unchanged matches. Blocks.
@@ -163,9 +190,10 @@ impl Snapshot {
 
     /// Finds the files and links that the job has added to its `data`, or has replaced there. Blocks.
     fn changes_in_data(&self, dir: &Path, view: &View, stop: &CancellationToken) -> io::Result<Outputs> {
-        let Some(start) = self.taken_at.filter(|_| !self.data.is_empty()) else { return Ok(Outputs::default()) };
+        let searched = &self.data - &self.unchanged_data;
+        let Some(start) = self.taken_at.filter(|_| !searched.is_empty()) else { return Ok(Outputs::default()) };
         let mut enters = |path: &Path| {
-            self.data.iter().any(|name| Path::new(name).starts_with(path) || path.starts_with(name))
+            searched.iter().any(|name| Path::new(name).starts_with(path) || path.starts_with(name))
                 && !is_environment(path, |marker| dir.join(marker).exists())
         };
         let mut found = find_among_inputs(dir, view, &mut enters, stop)?;
@@ -184,9 +212,8 @@ impl Snapshot {
         };
         let look =
             |path: &str| statx(&top, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS | StatxFlags::BTIME);
-        found.retain(|path| {
-            is_within(path, &self.data) && look(path).map_or_else(|error| error != Errno::NOENT, is_new)
-        });
+        found
+            .retain(|path| is_within(path, &searched) && look(path).map_or_else(|error| error != Errno::NOENT, is_new));
         Ok(found)
     }
 
@@ -216,7 +243,7 @@ impl Snapshot {
             return false;
         }
         input.content.is_none()
-            || version == input.version && version.has_fine_times() && has_true_times
+            || version.is_unchanged_since(input.version) && version.has_fine_times() && has_true_times
             || open_below(dir, Path::new(path), links)
                 .and_then(|file| id_of(file, version.stamp().size()))
                 .is_ok_and(|id| Some(id) == input.content)

@@ -1,15 +1,19 @@
 //! Builds a large directory of `data` once in the cache, and gives it to jobs: as a mount, or else as hard links.
 
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
 use futures_util::future::BoxFuture;
+use rustix::fs::{AtFlags, linkat};
+use rustix::io::Errno;
 
 use super::inputs::create_directories;
-use super::kept_trees::{Entry, TreeReuse};
+use super::kept_trees::{Entries, Entry, TreeReuse};
+use super::linked_trees::LinkedTree;
 use super::{JobInputs, cannot_write};
 use crate::sandbox::data_mounts::DataMounts;
 use flockwork_model::file::{Attributes, FileRef, Tree};
@@ -40,17 +44,25 @@ impl JobInputs {
         let tree = cache.get_tree(directory, build).await?;
         let (is_mountable, is_container) = (self.mountable.contains(name), self.is_container);
         let (source, target) = (Arc::clone(&tree), path.to_owned());
-        let reuse = self.tree.clone();
+        let (reuse, name) = (self.tree.clone(), name.to_owned());
         let place = move || {
-            is_in_place(reuse.as_deref(), &target, Entry::Directory)?;
-            create_directories(&target)?;
-            Ok(if is_mountable && (is_container || DataMounts::can_mount_from_cache()) {
-                Placed::Mount
-            } else if source.check() {
-                Placed::Links(link_all(source.path(), &target, reuse.as_deref())?)
-            } else {
-                Placed::Nothing
-            })
+            let mut linker = Linker { reuse: reuse.as_deref(), entries: Entries::new(), has_copies: false };
+            let is_mounted = is_mountable && (is_container || DataMounts::can_mount_from_cache());
+            let intact = Some(source.path()).filter(|_| !is_mounted && source.check_unless_recent());
+            if linker.reuse.map_or(Ok(false), |reuse| reuse.reuse_linked(&name, intact))? {
+                return Ok(Placed::Links(BTreeMap::new()));
+            }
+            let placed = match intact {
+                Some(source) => Placed::Links(linker.link_all(source, &target)?),
+                None => linker.directory(&target).map(|()| if is_mounted { Placed::Mount } else { Placed::Nothing })?,
+            };
+            if let Some(mut shared) = linker.reuse.map(|reuse| reuse.shared.lock()) {
+                match intact.filter(|_| is_mountable && !linker.has_copies) {
+                    Some(source) => _ = shared.linked.insert(name, LinkedTree::new(source.to_owned(), linker.entries)),
+                    None => shared.entries.extend(linker.entries),
+                }
+            }
+            Ok(placed)
         };
         match self.create(place).await.map_err(|error| cannot_write(path, &error))? {
             Placed::Mount => _ = self.mounted.lock().insert(path.to_owned(), tree),
@@ -75,35 +87,53 @@ enum Placed {
     Nothing,
 }
 
-/// Whether the directory of the job has this entry from an earlier job. Blocks.
-fn is_in_place(reuse: Option<&TreeReuse>, path: &Path, entry: Entry) -> io::Result<bool> {
-    reuse.map_or(Ok(false), |reuse| reuse.reuse_shared(path, entry))
+/// Fills a directory of a job with hard links. All its methods block.
+struct Linker<'a> {
+    reuse: Option<&'a TreeReuse>,
+    /// What the directory has now, if it can pass to a later job.
+    entries: Entries,
+    has_copies: bool,
 }
 
-/// Creates hard links to the regular files below `from`, or copies on another file system. Returns the symbolic
-/// links. Blocks.
-fn link_all(from: &Path, to: &Path, reuse: Option<&TreeReuse>) -> io::Result<BTreeMap<String, String>> {
-    let (mut links, mut unread) = (BTreeMap::new(), vec![PathBuf::new()]);
-    while let Some(below) = unread.pop() {
-        if !is_in_place(reuse, &to.join(&below), Entry::Directory)? {
-            create_directories(&to.join(&below))?;
-        }
-        for entry in fs::read_dir(from.join(&below))? {
-            let entry = entry?;
-            let (kind, name) = (entry.file_type()?, below.join(entry.file_name()));
-            if kind.is_dir() {
-                unread.push(name);
-            } else if kind.is_symlink() {
-                links.insert(name.display().to_string(), fs::read_link(entry.path())?.display().to_string());
-            } else if !is_in_place(reuse, &to.join(&name), Entry::Link { inode: entry.ino() })? {
-                match fs::hard_link(entry.path(), to.join(&name)) {
-                    Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                        _ = fs::copy(entry.path(), to.join(name))?;
+impl Linker<'_> {
+    /// Notes an entry, and returns whether an earlier job has left it at `path`.
+    fn is_in_place(&mut self, path: &Path, entry: Entry) -> io::Result<bool> {
+        let Some(reuse) = self.reuse else { return Ok(false) };
+        self.entries.extend(reuse.name_of(path).map(|name| (name.to_owned(), entry)));
+        Ok(reuse.claim(path, |spare| spare == entry)?.is_some())
+    }
+
+    fn directory(&mut self, path: &Path) -> io::Result<()> {
+        if self.is_in_place(path, Entry::Directory)? { Ok(()) } else { create_directories(path) }
+    }
+
+    /// Links the regular files below `from`, or copies them on another file system. Returns the symbolic links.
+    fn link_all(&mut self, from: &Path, to: &Path) -> io::Result<BTreeMap<String, String>> {
+        let (mut links, mut unread) = (BTreeMap::new(), vec![PathBuf::new()]);
+        while let Some(below) = unread.pop() {
+            let (source, target) = (from.join(&below), to.join(&below));
+            self.directory(&target)?;
+            // A whole path has some twenty parts, which take longer than the link.
+            let (open_source, open_target) = (File::open(&source)?, File::open(&target)?);
+            for entry in fs::read_dir(&source)? {
+                let entry = entry?;
+                let (kind, name) = (entry.file_type()?, entry.file_name());
+                if kind.is_dir() {
+                    unread.push(below.join(name));
+                } else if kind.is_symlink() {
+                    let destination = fs::read_link(entry.path())?;
+                    links.insert(below.join(name).display().to_string(), destination.display().to_string());
+                } else if !self.is_in_place(&target.join(&name), Entry::Link { inode: entry.ino() })? {
+                    match linkat(&open_source, &name, &open_target, &name, AtFlags::empty()) {
+                        Err(error) if error != Errno::EXIST => {
+                            fs::copy(entry.path(), target.join(name))?;
+                            self.has_copies = true;
+                        }
+                        linked => linked?,
                     }
-                    linked => linked?,
                 }
             }
         }
+        Ok(links)
     }
-    Ok(links)
 }

@@ -4,6 +4,7 @@
 //!
 //! 1. A [`Listing`] notes the inputs before the first job starts.
 //! 2. [`Listing::tidy`] removes all that differs from it, including caches such as `__pycache__`, and all symbolic links.
+//!    It need not enter an unchanged [`LinkedTree`].
 //! 3. The inputs of the next job are written as usual, except that [`TreeReuse`] leaves equal files in place. These get the
 //!    times of new ones, because a build tool may compare them with its results in the cache directory.
 //! 4. [`TreeReuse::remove_spare`] removes the files that the next job does not have.
@@ -18,9 +19,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, IFlags, Timespec, Timestamps, UTIME_NOW};
 
+use super::linked_trees::{LinkedTree, LinkedTrees};
 use super::placing::InputFile;
 use crate::reaping::directory_users::may_be_in_use;
-use flockwork_io::file_version::FileVersion;
+use flockwork_io::file_version::{FileVersion, Stamp};
 use flockwork_io::procfs::{self, ListedProcess};
 use flockwork_io::removal;
 use flockwork_model::file::DIRECTORY_MODE;
@@ -47,6 +49,23 @@ pub(crate) enum Entry {
     },
 }
 
+/// The inputs that the directory of a job has.
+#[derive(Debug, Default)]
+pub(crate) struct Inventory {
+    /// All but those of `linked`.
+    pub(crate) entries: Entries,
+    pub(crate) linked: LinkedTrees,
+}
+
+impl Inventory {
+    pub(crate) fn entry_count(&self) -> usize {
+        self.entries.len() + self.linked.values().map(LinkedTree::entry_count).sum::<usize>()
+    }
+}
+
+/// The copies that a job has got from an earlier one, each with its new stamp, its mode and its content.
+pub(super) type ReusedCopies = HashMap<String, (Stamp, u32, ObjectId)>;
+
 /// Whether the directory of this job can come from an earlier one, and go to a later one.
 pub(super) fn is_possible_for(spec: &Spec) -> bool {
     // A new owner changes the version of each file.
@@ -58,7 +77,7 @@ pub(super) fn is_possible_for(spec: &Spec) -> bool {
 /// The inputs in the directory of a job.
 #[derive(Debug)]
 pub(crate) struct Listing {
-    pub(crate) entries: Entries,
+    pub(crate) inventory: Inventory,
     /// The inode and the mode of the directory.
     top: (u64, u32),
     traits: Traits,
@@ -88,11 +107,11 @@ impl Traits {
 
 impl Listing {
     /// Blocks.
-    pub(super) fn new(own: &Path, entries: Entries) -> io::Result<Self> {
+    pub(super) fn new(own: &Path, inventory: Inventory) -> io::Result<Self> {
         let dir = File::open(own)?;
         let found = dir.metadata()?;
         let older_processes = Some(procfs::processes().collect());
-        Ok(Self { entries, top: (found.ino(), found.mode()), traits: Traits::of(&dir)?, older_processes })
+        Ok(Self { inventory, top: (found.ino(), found.mode()), traits: Traits::of(&dir)?, older_processes })
     }
 
     /// Whether the listed directory is at this path. A job can replace it. Blocks.
@@ -106,9 +125,11 @@ impl Listing {
 
     /// Removes all that differs from the listing, from both the tree and the listing. `top` has a unique name. Blocks.
     ///
+    /// A linked tree stays one only if it `is_wanted`. Otherwise its files become single entries.
+    ///
     /// # Errors
     /// The tree must not be used again.
-    pub(crate) fn tidy(&mut self, top: &Path) -> io::Result<()> {
+    pub(crate) fn tidy(&mut self, top: &Path, is_wanted: impl Fn(&str) -> bool) -> io::Result<()> {
         let name = top.file_name().unwrap_or_default().to_string_lossy();
         if self.older_processes.take().is_some_and(|older| may_be_in_use(&name, older)) {
             return Err(io::Error::other("a process may still use it"));
@@ -117,26 +138,39 @@ impl Listing {
             return Err(io::Error::other("its top directory was changed"));
         }
         let usual_mode = DIRECTORY_MODE | (self.top.1 & libc::S_ISGID);
-        let mut listed = std::mem::take(&mut self.entries);
-        self.entries.reserve(listed.len());
+        let Inventory { entries: mut listed, mut linked } = std::mem::take(&mut self.inventory);
+        self.inventory.entries.reserve(listed.len());
+        let open_top = File::open(top)?;
         let mut unread = vec![String::new()];
         while let Some(below) = unread.pop() {
             for found in fs::read_dir(top.join(&below))? {
                 let found = found?;
                 let kind = found.file_type()?;
-                let entry = found.file_name().to_str().and_then(|name| listed.remove_entry(&(below.clone() + name)));
+                // No input has a name that is not UTF-8, and none has an empty path.
+                let path = found.file_name().to_str().map(|name| [&below, name].concat()).unwrap_or_default();
+                match linked.remove(&path) {
+                    Some(tree) if is_wanted(&path) && tree.versions.hold_in(&open_top) => {
+                        self.inventory.linked.insert(path, tree);
+                        continue;
+                    }
+                    Some(tree) => listed.extend(tree.entries),
+                    None => {}
+                }
+                let entry = listed.remove(&path);
                 let is_intact = match entry {
-                    Some((_, Entry::Directory)) => kind.is_dir() && self.reset_directory(&found.path(), usual_mode)?,
-                    Some((_, Entry::Copy { version, .. })) => FileVersion::of(&found.metadata()?) == version,
-                    Some((_, Entry::Link { inode })) => kind.is_file() && found.ino() == inode,
+                    Some(Entry::Directory) => kind.is_dir() && self.reset_directory(&found.path(), usual_mode)?,
+                    Some(Entry::Copy { version, .. }) => {
+                        FileVersion::of(&found.metadata()?).is_unchanged_since(version)
+                    }
+                    Some(Entry::Link { inode }) => kind.is_file() && found.ino() == inode,
                     None => false,
                 };
                 match entry {
-                    Some((path, entry)) if is_intact => {
+                    Some(entry) if is_intact => {
                         if kind.is_dir() {
                             unread.push(format!("{path}/"));
                         }
-                        self.entries.insert(path, entry);
+                        self.inventory.entries.insert(path, entry);
                     }
                     _ if kind.is_dir() => removal::remove(&found.path())?,
                     _ => fs::remove_file(found.path())?,
@@ -160,67 +194,87 @@ impl Listing {
 #[derive(Debug, Default)]
 pub(super) struct TreeReuse {
     own: PathBuf,
-    /// The entries that no input has asked for yet.
-    spare: Mutex<Entries>,
+    /// What no input has asked for yet.
+    spare: Mutex<Inventory>,
     /// The entries of shared directories, which a snapshot does not list.
-    pub(super) shared: Mutex<Entries>,
+    pub(super) shared: Mutex<Inventory>,
+    pub(super) copies: Mutex<ReusedCopies>,
 }
 
 impl TreeReuse {
-    pub(super) fn new(own: PathBuf, spare: Entries) -> Self {
-        Self { own, spare: Mutex::new(spare), shared: Mutex::default() }
+    pub(super) fn new(own: PathBuf, spare: Inventory) -> Self {
+        Self { own, spare: Mutex::new(spare), ..Self::default() }
     }
 
     pub(super) fn has_spare(&self) -> bool {
-        !self.spare.lock().is_empty()
+        self.spare.lock().entry_count() > 0
     }
 
-    fn name_of<'a>(&self, path: &'a Path) -> Option<&'a str> {
+    pub(super) fn name_of<'a>(&self, path: &'a Path) -> Option<&'a str> {
         Some(path.to_str()?.strip_prefix(self.own.to_str()?)?.trim_matches('/'))
     }
 
-    /// Returns whether the spare entry at `path` `fits`, and removes a file that does not.
-    fn claim(&self, path: &Path, fits: impl FnOnce(Entry) -> bool) -> io::Result<bool> {
-        let spare = self.name_of(path).and_then(|name| self.spare.lock().remove(name));
-        match spare {
-            Some(entry) if fits(entry) => Ok(true),
-            Some(Entry::Copy { .. } | Entry::Link { .. }) => fs::remove_file(path).map(|()| false),
+    /// Returns the spare entry at `path` with its name if it `fits`, and removes a file that does not. Blocks.
+    pub(super) fn claim(&self, path: &Path, fits: impl FnOnce(Entry) -> bool) -> io::Result<Option<(String, Entry)>> {
+        match self.name_of(path).and_then(|name| self.spare.lock().entries.remove_entry(name)) {
+            Some((name, entry)) if fits(entry) => Ok(Some((name, entry))),
+            Some((_, Entry::Copy { .. } | Entry::Link { .. })) => fs::remove_file(path).map(|()| None),
             // Another input may have written into the directory. So the write must fail, and the job begins with an empty tree.
-            Some(Entry::Directory) | None => Ok(false),
+            Some((_, Entry::Directory)) | None => Ok(None),
         }
     }
 
     /// Returns the files that must still be written. Blocks.
     pub(super) fn reuse_copies(&self, files: Vec<InputFile>, is_data: bool) -> io::Result<Vec<InputFile>> {
         let top = File::open(&self.own)?;
-        let mut missing = Vec::new();
+        let (mut missing, mut reused) = (Vec::new(), Vec::with_capacity(files.len()));
         for input in files {
             let wanted = (input.file.id, input.file.size, input.mode | libc::S_IFREG);
             let is_equal = |entry| matches!(entry, Entry::Copy { version, mode, content } if (content, version.stamp().size(), mode) == wanted);
-            if !self.claim(&input.path, |entry| !is_data && is_equal(entry))? {
+            let claimed = self.claim(&input.path, |entry| !is_data && is_equal(entry))?;
+            let Some((name, Entry::Copy { version, mode, content })) = claimed else {
                 missing.push(input);
                 continue;
-            }
-            let modified = input.modified.unwrap_or_else(SystemTime::now).duration_since(UNIX_EPOCH);
+            };
+            let modified =
+                input.modified.unwrap_or_else(SystemTime::now).duration_since(UNIX_EPOCH).unwrap_or_default();
             let times = Timestamps {
                 last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_NOW },
-                last_modification: Timespec::try_from(modified.unwrap_or_default()).map_err(io::Error::other)?,
+                last_modification: Timespec::try_from(modified).map_err(io::Error::other)?,
             };
-            let name = self.name_of(&input.path).unwrap_or_default();
-            rustix::fs::utimensat(&top, name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            rustix::fs::utimensat(&top, &name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+            reused.push((name, (version.stamp().modified_at(modified), mode, content)));
         }
+        // A file system that rounds times does so for each file, so one look tells whether all stamps are true.
+        if let Some((name, (stamp, ..))) = reused.first()
+            && FileVersion::of_stat(&rustix::fs::statat(&top, name, AtFlags::empty())?).stamp() != *stamp
+        {
+            for (name, (stamp, ..)) in &mut reused {
+                *stamp = FileVersion::of_stat(&rustix::fs::statat(&top, &*name, AtFlags::empty())?).stamp();
+            }
+        }
+        self.copies.lock().extend(reused);
         Ok(missing)
     }
 
-    /// Notes an entry of a shared directory, and returns whether it is at `path` already. Blocks.
-    pub(super) fn reuse_shared(&self, path: &Path, entry: Entry) -> io::Result<bool> {
-        self.shared.lock().extend(self.name_of(path).map(|name| (name.to_owned(), entry)));
-        self.claim(path, |spare| spare == entry)
+    /// Returns whether the directory `name` has the links to the cached directory `source` already. Removes those to
+    /// another one. Blocks.
+    pub(super) fn reuse_linked(&self, name: &str, source: Option<&Path>) -> io::Result<bool> {
+        let Some(tree) = self.spare.lock().linked.remove(name) else { return Ok(false) };
+        if source != Some(&tree.source) {
+            return removal::remove(&self.own.join(name)).map(|()| false);
+        }
+        self.shared.lock().linked.insert(name.to_owned(), tree);
+        Ok(true)
     }
 
     /// Removes the files that no input has asked for, and the directories that are empty then. Blocks.
     pub(super) fn remove_spare(&self) -> io::Result<()> {
-        let mut spare: Vec<(String, Entry)> = self.spare.lock().drain().collect();
+        let Inventory { entries, linked } = std::mem::take(&mut *self.spare.lock());
+        if !linked.is_empty() {
+            return Err(io::Error::other("the links of an earlier job are in the way"));
+        }
+        let mut spare = Vec::from_iter(entries);
         // A directory follows its entries.
         spare.sort_unstable_by(|(one, _), (other, _)| other.cmp(one));
         for (name, entry) in spare {

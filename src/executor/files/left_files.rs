@@ -12,6 +12,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
@@ -204,7 +205,13 @@ fn snapshot_of(pod: &Pod, work_dir: &Path) -> io::Result<Option<(PathBuf, Snapsh
         Err(error) if error.kind() == ErrorKind::NotFound => {
             Ok((!pod.spec().has_input_files()).then(|| (own, Snapshot::default())))
         }
-        read => Ok(Some((own, read?))),
+        read => {
+            let mut snapshot = read?;
+            if pod.has_intact_data.load(Ordering::Relaxed) {
+                snapshot.skip_unchanged_links(&own);
+            }
+            Ok(Some((own, snapshot)))
+        }
     }
 }
 

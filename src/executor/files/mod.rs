@@ -13,6 +13,7 @@ pub(super) mod download;
 mod inputs;
 pub(super) mod kept_trees;
 pub(super) mod left_files;
+mod linked_trees;
 pub(super) mod live;
 pub(super) mod outputs;
 mod packing;
@@ -33,7 +34,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
@@ -41,7 +42,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 
-use self::kept_trees::{Entries, Listing, TreeReuse};
+use self::kept_trees::{Inventory, Listing, TreeReuse};
 use self::work_dirs::WorkDir;
 use super::context::Core;
 use super::launch::failure::{could_not_start, node_cannot_start};
@@ -199,7 +200,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     let bytes = Arc::default();
     let fetching = async {
         let own = work_dir.own();
-        let new_inputs = |spare: Entries| {
+        let new_inputs = |spare: Inventory| {
             let inputs =
                 JobInputs::of_attempt(start, &bytes).with_cache(spec, Arc::clone(&core.caches.files), may_link);
             if keeps_tree { inputs.with_tree(TreeReuse::new(own.clone(), spare)) } else { inputs }
@@ -213,7 +214,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
             if !has_tree || pod.stop_fetch.is_cancelled() || access::with_rights_of(None, empty).await.is_err() {
                 return Err(end);
             }
-            inputs = new_inputs(Entries::new());
+            inputs = new_inputs(Inventory::default());
             write_inputs(&**files, pod, spec, &inputs, own.clone()).await?;
         }
         if let Some(software) = &spec.software {
@@ -256,24 +257,37 @@ async fn list_inputs(
     needs_snapshot: bool,
 ) -> io::Result<Option<Box<Listing>>> {
     let contents = inputs.contents.map(Mutex::into_inner).unwrap_or_default();
+    let copies = inputs.tree.as_ref().map(|tree| std::mem::take(&mut *tree.copies.lock())).unwrap_or_default();
     let shared = inputs.tree.map(|tree| std::mem::take(&mut *tree.shared.lock()));
-    let entries = shared.filter(|shared| shared.len() + contents.len() >= kept_trees::MIN_FILES);
-    if !needs_snapshot && entries.is_none() {
+    let inventory =
+        shared.filter(|shared| shared.entry_count() + contents.len() + copies.len() >= kept_trees::MIN_FILES);
+    if !needs_snapshot && inventory.is_none() {
         return Ok(None);
     }
     let is_sync = spec.sync;
     let data = if spec.sync { BTreeSet::new() } else { inputs::data_names(spec).map(str::to_owned).collect() };
     let (dir, own) = (work_dir.path().to_owned(), work_dir.own());
     let list = move || {
+        let top = std::fs::File::open(&own)?;
         // In a tmpfs, the times of the files do not show each change.
-        let entries = entries.filter(|_| !std::fs::File::open(&own).is_ok_and(is_in_memory));
-        let snapshot = changes::Snapshot::take(&own, data, (is_sync || entries.is_some()).then_some(&contents))?;
+        let mut inventory = inventory.filter(|_| !is_in_memory(&top));
+        let mut linked = BTreeMap::new();
+        for (name, tree) in inventory.iter_mut().flat_map(|inventory| &mut inventory.linked) {
+            let path = own.join(name);
+            // A project can have files in the same directory.
+            if !contents.keys().any(|file| Path::new(file).starts_with(&path)) {
+                tree.note_versions(&top);
+                linked.insert(name.clone(), tree.versions.clone());
+            }
+        }
+        let contents = (is_sync || inventory.is_some()).then_some(&contents);
+        let snapshot = changes::Snapshot::take(&own, data, contents, copies, linked)?;
         if needs_snapshot {
             snapshot.save(&dir)?;
         }
-        let Some(mut entries) = entries else { return Ok(None) };
-        entries.extend(snapshot.into_entries());
-        Ok(Listing::new(&own, entries).ok().map(Box::new))
+        let Some(mut inventory) = inventory else { return Ok(None) };
+        inventory.entries.extend(snapshot.into_entries());
+        Ok(Listing::new(&own, inventory).ok().map(Box::new))
     };
     access::with_rights_of(None, list).await
 }
@@ -408,7 +422,9 @@ pub(super) fn is_shared(path: &Path) -> bool {
 /// Lets the cache remove the shared data of a pod that has ended. Returns whether a process has written to that data. Blocks if
 /// there is any.
 pub(super) fn release_data(pod: &Pod) -> bool {
-    std::mem::take(&mut *pod.linked_files.lock()).iter().any(|file| file.was_written())
+    let was_written = std::mem::take(&mut *pod.linked_files.lock()).iter().any(|file| file.was_written());
+    pod.has_intact_data.store(!was_written, Ordering::Relaxed);
+    was_written
 }
 
 /// Returns the error for an input that cannot be written to `path`.

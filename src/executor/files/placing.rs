@@ -88,9 +88,6 @@ impl JobInputs {
         is_data: bool,
         download: Download<'_>,
     ) -> Result<(), RequestError> {
-        if !is_data && let Some(contents) = &self.contents {
-            contents.lock().extend(files.iter().map(|input| (input.path.clone().into_os_string(), input.file.id)));
-        }
         // A write of the job then gives a file a new time, even within the same tick of the clock.
         let earlier = SystemTime::now() - STAMP_TICK;
         let files = files.into_iter().map(|input| InputFile {
@@ -102,6 +99,9 @@ impl JobInputs {
         if let Some(tree) = self.tree.clone().filter(|tree| tree.has_spare()) {
             let missing = self.create(move || tree.reuse_copies(files, is_data)).await;
             files = missing.map_err(|error| RequestError::new(ErrorCode::Internal, error.to_string()))?;
+        }
+        if !is_data && let Some(contents) = &self.contents {
+            contents.lock().extend(files.iter().map(|input| (input.path.clone().into_os_string(), input.file.id)));
         }
         let (packed, files): (Vec<_>, Vec<_>) = files.into_iter().partition(|input| input.place.is_some());
         let download = |file: FileRef| self.within_window(file.size, download(file));

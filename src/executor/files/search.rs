@@ -197,9 +197,11 @@ impl Outputs {
 
     /// Adds the result of [`find_all`]. Its links stay links, also where a pattern has followed them.
     pub(super) fn add(&mut self, all: Self) {
-        let links: BTreeSet<String> = all.links.iter().map(|(path, _)| path.clone()).collect();
-        let known: BTreeSet<&String> = all.paths().collect();
-        self.retain(|path| !known.contains(path) && !is_within(path, &links));
+        if self.paths().next().is_some() {
+            let links: BTreeSet<String> = all.links.iter().map(|(path, _)| path.clone()).collect();
+            let known: BTreeSet<&String> = all.paths().collect();
+            self.retain(|path| !known.contains(path) && !is_within(path, &links));
+        }
         self.files.extend(all.files);
         self.links.extend(all.links);
         self.directories.extend(all.directories);

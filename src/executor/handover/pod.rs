@@ -102,6 +102,7 @@ impl CarriedPod {
             api_token,
             cache_dir,
             linked_files,
+            has_intact_data: _,
             mounted_trees,
             activity,
             entrance,

@@ -26,6 +26,7 @@ pub const STAMP_TICK: Duration = Duration::from_millis(20);
 const COARSE_TICK: Duration = Duration::from_secs(2);
 
 const EXFAT_TICK_NANOS: i64 = 10_000_000;
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// The inode, size and mtime of a file. A new owner or hard link leaves them as they are, but so can `cp -p`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -34,6 +35,12 @@ pub struct Stamp(u64, u64, i64, i64);
 impl Stamp {
     pub fn of(file: &Metadata) -> Self {
         Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
+    }
+
+    /// The stamp after the mtime was set to this time since 1970.
+    #[must_use]
+    pub fn modified_at(self, time: Duration) -> Self {
+        Self(self.0, self.1, time.as_secs().cast_signed(), time.subsec_nanos().into())
     }
 
     pub fn inode(&self) -> u64 {
@@ -58,6 +65,16 @@ impl FileVersion {
     pub fn of_stat(file: &Stat) -> Self {
         let stamp = Stamp(file.st_ino, file.st_size.cast_unsigned(), file.st_mtime, file.st_mtime_nsec.cast_signed());
         Self(stamp, file.st_ctime, file.st_ctime_nsec.cast_signed())
+    }
+
+    /// Stands for the version of a file that nobody has changed since the clock of its file system showed these
+    /// nanoseconds since 1970. Compare it only by [`is_unchanged_since`](Self::is_unchanged_since).
+    pub fn as_of(stamp: Stamp, clock: i64) -> Self {
+        Self(stamp, clock.div_euclid(NANOS_PER_SECOND), clock.rem_euclid(NANOS_PER_SECOND))
+    }
+
+    pub fn is_unchanged_since(self, earlier: Self) -> bool {
+        self.0 == earlier.0 && (self.1, self.2) <= (earlier.1, earlier.2)
     }
 
     pub fn stamp(self) -> Stamp {
@@ -85,11 +102,13 @@ impl FileVersion {
 
     /// Whether each write after `now` gives the file another version.
     pub fn is_settled_at(self, now: SystemTime) -> bool {
+        self.has_own_ctime() && self.time_until_settled(now).is_zero()
+    }
+
+    /// sshfs and exFAT report their coarse mtime as the ctime, so `cp -p` can give another content the same times.
+    pub fn has_own_ctime(self) -> bool {
         let Self(Stamp(_, _, modified, modified_nanos), changed, changed_nanos) = self;
-        // sshfs and exFAT report their coarse mtime as the ctime, so `cp -p` can give another content the same times.
-        let lacks_ctime =
-            (changed, changed_nanos) == (modified, modified_nanos) && changed_nanos % EXFAT_TICK_NANOS == 0;
-        !lacks_ctime && self.time_until_settled(now).is_zero()
+        (changed, changed_nanos) != (modified, modified_nanos) || changed_nanos % EXFAT_TICK_NANOS != 0
     }
 }
 
@@ -137,6 +156,16 @@ mod tests {
     fn version_settles_after_a_tick_of_its_clock() {
         assert!(!is_settled(FINE, FINE, 1_000_130) && is_settled(FINE, FINE, 1_000_150));
         assert!(!is_settled((5, 0), (1_000, 0), 1_002_000) && is_settled((5, 0), (1_000, 0), 1_002_020));
+    }
+
+    #[test]
+    fn assumed_version_misses_no_later_change() {
+        let stamp = Stamp(1, 9, 0, 0).modified_at(Duration::new(5, 6));
+        let assumed = FileVersion::as_of(stamp, 7_000_000_008);
+        let found = [(stamp, 7, 8), (stamp, 6, 9), (stamp, 7, 9), (stamp, 8, 0), (Stamp(1, 9, 5, 7), 7, 8)];
+        let unchanged =
+            found.map(|(stamp, seconds, nanos)| FileVersion(stamp, seconds, nanos).is_unchanged_since(assumed));
+        assert_eq!(unchanged, [true, true, false, false, false]);
     }
 
     #[test]

@@ -42,6 +42,8 @@ const DEEDS: &[&str] = &[
     "exec 3>>b/1; cd /; daemon 'echo late >&3'",
     "echo half >a/2; mkdir unfinished; kill -9 $$",
     "rm set/xaac; mv set/xaad set/xaae; touch set/new; mkdir set/dir; rmdir set/hollow",
+    "touch set/hollow/index; ln -sfn xaab set/link",
+    "chmod 700 set/hollow",
 ];
 
 const DAEMON: &str =

@@ -82,7 +82,10 @@ impl FileCache {
             let mut place = Place { path: path.clone(), bytes: 0, used_bytes: Arc::clone(&self.used_bytes) };
             place.resize(bytes);
             let parts = parts.iter().filter_map(|part| held.get(part).cloned()).collect();
-            held.insert(path, Arc::new(CachedFile { place, original, is_damaged: is_damaged.into(), parts }));
+            held.insert(
+                path,
+                Arc::new(CachedFile { is_damaged: is_damaged.into(), ..CachedFile::new(place, original, parts) }),
+            );
         }
         let entry = |(key, last_use, path)| {
             (key, Entry { last_use, file: Arc::new(held.get::<PathBuf>(&path).cloned().into()) })

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{BLOCK_BYTES, FileCache, Place, bytes_on_disk};
-use crate::files::kept_trees::{Entries, Entry, Listing};
+use crate::files::kept_trees::{Entry, Inventory, Listing};
 use flockwork_io::log::debug;
 use flockwork_io::private::{self, Access};
 use flockwork_model::file::FileRef;
@@ -52,19 +52,21 @@ fn bytes_of(listing: &Listing) -> u64 {
         Entry::Copy { version, .. } => bytes_on_disk(version.stamp().size()),
         Entry::Link { .. } => 0,
     };
-    listing.entries.values().map(bytes).sum()
+    let Inventory { entries, linked } = &listing.inventory;
+    let of_linked = linked.values().map(|tree| tree.directory_count() as u64 * BLOCK_BYTES);
+    entries.values().map(bytes).chain(of_linked).sum()
 }
 
 /// Tidies a tree, or deletes it after any doubt. Blocks.
-fn tidied((place, mut listing): (Place, Listing)) -> Option<(Place, Listing)> {
-    listing.tidy(&place.path).inspect_err(|error| debug!(%error, "a kept tree is discarded")).ok()?;
+fn tidied((place, mut listing): (Place, Listing), is_wanted: impl Fn(&str) -> bool) -> Option<(Place, Listing)> {
+    listing.tidy(&place.path, is_wanted).inspect_err(|error| debug!(%error, "a kept tree is discarded")).ok()?;
     Some((place, listing))
 }
 
 impl FileCache {
     /// Moves the directory `own` of an ended job into the cache, if possible. Call [`trim_trees`](Self::trim_trees) soon. Blocks.
     pub(crate) fn keep_tree(&self, own: &Path, listing: Listing, job: ObjectId, spec: &Spec) {
-        let (bytes, entry_count) = (bytes_of(&listing), listing.entries.len());
+        let (bytes, entry_count) = (bytes_of(&listing), listing.inventory.entry_count());
         let path = self.trees_dir.join(format!("{:032x}", rand::random::<u128>()));
         let move_tree = || private::create_dir(&self.trees_dir, Access::Owner).and_then(|()| fs::rename(own, &path));
         if bytes >= self.limit_bytes || entry_count > MAX_ENTRIES || !listing.is_at(own) || move_tree().is_err() {
@@ -78,7 +80,7 @@ impl FileCache {
     }
 
     /// Replaces the empty directory `own` by the tree that suits the job best, and returns its entries. Blocks.
-    pub(crate) fn take_tree(&self, own: &Path, spec: &Spec) -> Option<Entries> {
+    pub(crate) fn take_tree(&self, own: &Path, spec: &Spec) -> Option<Inventory> {
         let (user, size) = (user_of(spec), size_of_inputs(&spec.files_in));
         let distance = |kept: &KeptTree| size_of_inputs(&kept.inputs).abs_diff(size);
         let suits = |kept: &KeptTree| {
@@ -89,9 +91,13 @@ impl FileCache {
         let kept = trees.remove(best);
         drop(trees);
         let tree = kept.tree.lock().take()?;
-        let (place, listing) = tidied(tree)?;
+        let has_same_data = |name: &str| {
+            let key = format!("{name}/");
+            spec.data.contains(&key) && spec.files_in.get(&key) == kept.inputs.get(&key)
+        };
+        let (place, listing) = tidied(tree, has_same_data)?;
         fs::rename(&place.path, own).ok()?;
-        Some(listing.entries)
+        Some(listing.inventory)
     }
 
     /// Takes trees out of the cache. Dropping the result deletes them, and blocks.
@@ -120,7 +126,7 @@ impl FileCache {
         for kept in all.iter().filter_map(std::sync::Weak::upgrade) {
             let mut tree = kept.tree.lock();
             if let Some(untidy) = tree.take_if(|(_, listing)| !listing.is_tidied()) {
-                *tree = tidied(untidy);
+                *tree = tidied(untidy, |_| true);
             }
             if tree.is_none() {
                 self.trees.lock().retain(|other| !Arc::ptr_eq(other, &kept));
