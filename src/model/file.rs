@@ -100,7 +100,7 @@ pub enum FileContent {
     /// A larger file: its pieces, in their order.
     Pieces(Vec<FileRef>),
     /// A directory: all files below it, by their relative paths.
-    Directory(BTreeMap<String, FileRef>),
+    Directory(#[serde(deserialize_with = "encoding::sorted_map")] BTreeMap<String, FileRef>),
 }
 
 impl FileContent {
@@ -200,7 +200,7 @@ pub fn plain_path(path: &str) -> String {
 
 /// Whether `path` is one of `paths`, or lies in one of them. [`TOP`] is no directory in this sense.
 pub fn is_within(path: &str, paths: &BTreeSet<String>) -> bool {
-    paths.contains(path) || path.match_indices('/').any(|(at, _)| paths.contains(&path[..at]))
+    !paths.is_empty() && (paths.contains(path) || path.match_indices('/').any(|(at, _)| paths.contains(&path[..at])))
 }
 
 /// Returns the spelling of a pattern that `files_out` takes.
@@ -218,7 +218,8 @@ pub fn quoted_pattern(text: &str) -> String {
 pub fn count_with_directories<'a>(paths: impl IntoIterator<Item = &'a str>) -> usize {
     let mut paths: Vec<&str> = paths.into_iter().collect();
     // In this order, a directory and the paths in it follow each other.
-    paths.sort_by(|one, other| one.split('/').cmp(other.split('/')));
+    let rank = |byte: u8| if byte == b'/' { 0 } else { byte };
+    paths.sort_by(|one, other| one.bytes().map(rank).cmp(other.bytes().map(rank)));
     let (mut count, mut previous) = (0, "");
     for path in paths {
         let common = previous.split('/').zip(path.split('/')).take_while(|(one, other)| one == other).count();

@@ -100,7 +100,12 @@ impl Contents {
     }
 
     pub fn time_order(&self) -> Option<TimeOrder> {
-        let times = self.named_files().map(|(path, _)| self.times.get(path).copied().unwrap_or_default());
+        // Both maps have the order of the paths, and mostly the same ones.
+        let mut known = self.times.iter().peekable();
+        let times = self.named_files().map(|(path, _)| {
+            while known.next_if(|(other, _)| *other < path).is_some() {}
+            known.next_if(|(other, _)| *other == path).map_or(0, |(_, time)| *time)
+        });
         TimeOrder::of(&times.take_while(|_| !self.times.is_empty()).collect::<Vec<_>>())
     }
 
@@ -158,6 +163,7 @@ impl Contents {
 #[serde(deny_unknown_fields)]
 pub struct DirectoryBody {
     /// Stored files, by their paths in the directory. They must not be directories.
+    #[serde(deserialize_with = "crate::encoding::sorted_map")]
     pub files: BTreeMap<String, FileRef>,
     /// Links, empty directories and modes.
     #[serde(default, skip_serializing_if = "Attributes::is_empty")]
