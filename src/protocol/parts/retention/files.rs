@@ -9,6 +9,7 @@
 //! - **Delayed deletion.** After a long power failure, all expiry times have passed before the owners can postpone
 //!   them. So a node deletes no file in the first half of the retention after its start, or after it could not reach a
 //!   majority, unless all members agree that they do not need it.
+//! - **Fresh uploads** are not postponed, because each copy of a large directory would be written twice in a row.
 //! - **Recent saves** are not postponed. They have their time from the save, and a postponement would be a shared use.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,11 +189,20 @@ impl Retention {
         if let Some(record) = record.filter(|record| !(is_part && is_directory(record))) {
             self.keep_files(base, now, record.files().map(|part| part.id).collect(), until, true);
         }
-        if base.replica.has_file(file) {
+        if base.replica.has_file(file) && !is_fresh_upload(base, now, file, until) {
             base.replica.write(&base.cluster, now, file, |record, dot| record.keep_until(dot, until));
         }
         true
     }
+}
+
+/// Whether an upload has just given the file nearly the time `until`, and its promise still protects it from a sweep.
+fn is_fresh_upload(base: &Base, now: Now, file: ObjectId, until: Timestamp) -> bool {
+    let slack = base.cluster.config().file_retention / (8 * ROUNDS_PER_RETENTION);
+    base.replica.records().get(file).map(|held| held.record()).is_some_and(|record| {
+        record.promised_until() > Some(base.cluster.clock().latest(now))
+            && record.kept_until.is_some_and(|kept| kept + slack >= until)
+    })
 }
 
 /// The files of a job, without those of a recent checkpoint that the job may still replace.
