@@ -6,6 +6,7 @@
 mod directories;
 mod inputs;
 mod packs;
+mod promises;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -57,6 +58,9 @@ const PIECE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// For so long after its submit, a job waits for an input that an absent member may have. A client that changes its node
 /// during an upload can have stored the input on the other side of a network partition.
 const ABSENT_INPUT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A file whose promise lasts so long counts as existing, without a look at its record.
+const MIN_PROMISE: Duration = Duration::from_secs(5);
 
 /// A directory, its list of parts, a file, and a piece.
 const MAX_DEPTH: usize = 4;
@@ -203,11 +207,16 @@ impl ClusterFiles {
             blob.as_ref().map_or(0, Blob::size),
             FileRequest { purpose: self.purpose, time_order, packs, is_repeated: false },
         );
+        let begun = flockwork_io::clock::wall();
         let receipt = if self.outlasts_absence {
             self.store_when_in_reach(content, blob, request).await?
         } else {
             self.handle.store_file(content, blob, request).await?
         };
+        if let Purpose::Read(seconds) = self.purpose {
+            let until = begun + Duration::from_secs(seconds.into()).min(self.retention());
+            self.recent.lock().promises.note(stored.id, until);
+        }
         // The receipt wants no copies on replicas that are down.
         let placement = &self.handle.snapshot().placement;
         let wanted = majority(placement.preference_list(placement.partition_of(stored.id)).len());
@@ -262,6 +271,7 @@ impl ClusterFiles {
             Ok(found) if found.record.is_file() => {
                 let others = found.replicas.iter().map(|(node, _)| *node).filter(|node| *node != found.by);
                 let holders = [found.by].into_iter().chain(others).collect();
+                self.note_promise(&found.record);
                 Ok((found.record, holders))
             }
             Ok(_) => Err(no_such_file()),
@@ -270,12 +280,29 @@ impl ClusterFiles {
         }
     }
 
+    /// Saves later lookups of a file that is not freed.
+    #[doc(hidden)]
+    pub fn note_promise(&self, record: &Job) {
+        if let Some(until) = record.promised_until() {
+            self.recent.lock().promises.note(record.id, until);
+        }
+    }
+
+    /// Returns the error of a lookup of the file.
+    async fn check_existence(&self, file: FileRef) -> Result<(), RequestError> {
+        let is_promised = self.recent.lock().promises.covers(file.id, MIN_PROMISE);
+        if is_promised { Ok(()) } else { self.record(file).await.map(drop) }
+    }
+
     /// Makes sure that a client may rely on a file for `time`, if necessary by a use with this purpose. Its parts then stay too,
     /// unless they belong to a checkpoint.
     ///
     /// # Errors
     /// There is no such file, or no node that has it can be reached.
     pub async fn promise(&self, file: FileRef, time: Duration, purpose: Purpose) -> Result<(), RequestError> {
+        if self.recent.lock().promises.covers(file.id, time) {
+            return Ok(());
+        }
         let (record, holders) = self.record(file).await?;
         if record.promised_until() < Some(flockwork_io::clock::wall() + time) {
             self.add_use(&record, holders, purpose).await?;

@@ -30,6 +30,9 @@ pub(crate) const DESCRIPTION: &str =
 /// Half of the default lease. This time must suffice for the rest of an upload, and the submit.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(12 * 3_600);
 
+/// The lease of a piece is renewed for this fraction longer.
+const RENEWAL_DIVISOR: u32 = 12;
+
 /// The seconds for which a request asks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Lease(Option<u32>);
@@ -42,6 +45,11 @@ impl Lease {
     /// A stored piece whose lease ends sooner needs a new one.
     pub(super) fn min_time_left(self) -> Duration {
         self.0.map_or(MIN_TIME_LEFT, |seconds| Duration::from_secs(seconds.into()))
+    }
+
+    /// A little more than was asked for, so that the commands of the next moments need not renew the same pieces.
+    pub(super) fn purpose_of_renewal(self) -> Purpose {
+        Self(self.0.map(|seconds| seconds.saturating_add(seconds / RENEWAL_DIVISOR))).purpose()
     }
 
     pub(super) fn files(self, app: &App) -> ClusterFiles {

@@ -32,7 +32,7 @@ async fn read(app: &App, spec: &Spec, changed: &Tree) -> Result<OriginalsView, A
         if spec.data.contains(name) && paths().all(|path| path_in_input(name, path).is_none()) {
             continue;
         }
-        let Some(contents) = app.answer(app.files().contents(*stored)).await? else {
+        let Some(contents) = app.answer(app.files().contents_with_any_times(*stored)).await? else {
             originals.files.extend(paths().any(|path| path == name).then(|| (name.clone(), *stored)));
             continue;
         };

@@ -76,9 +76,10 @@ pub(crate) async fn missing(
 
 async fn is_stored(app: &App, id: ObjectId, lease: Lease, free_bytes: &Semaphore) -> bool {
     let Ok((blob, found)) = look_up(app, id).await else { return false };
+    app.files().note_promise(&found.record);
     let time = lease.min_time_left();
     if found.record.promised_until() < Some(found.as_of + time)
-        && app.files().promise(FileContent::Piece(blob).reference(), time, lease.purpose()).await.is_err()
+        && app.files().promise(FileContent::Piece(blob).reference(), time, lease.purpose_of_renewal()).await.is_err()
     {
         return false;
     }

@@ -7,17 +7,22 @@ use std::time::{Duration, Instant};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use super::promises::Promises;
 use super::{ClusterFiles, MAX_PARALLEL_PIECES};
 use flockwork_model::blob::Blob;
-use flockwork_model::file::{ATTRIBUTES_FILE, Attributes, FileContent, FileRef, RESULT_FILE, TOP, Tree};
+use flockwork_model::file::{
+    ATTRIBUTES_FILE, Attributes, FileContent, FileRef, MAX_DIRECTORY_FILES, RESULT_FILE, TOP, Tree,
+};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::shards::{self, Assembly};
-use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
+use flockwork_model::stored::{Contents, MAX_JOB_PATHS, Purpose, TimeOrder};
 
-/// The number of recently read directories and shards that stay in memory. Each takes at most a few MiB.
+/// The number of recently read shards, and of full directories, that stay in memory. Each takes at most a few MiB.
 const MAX_RECENT: usize = 8;
+/// Of smaller directories, more stay. Each counts with at least so many entries.
+const MIN_COUNTED_ENTRIES: usize = 2_000;
 /// A smaller directory is quickly read again, and must not displace a large one from memory.
 const MIN_RECENT_ENTRIES: usize = 32;
 /// How long a directory in memory says which of its packs exist.
@@ -38,6 +43,25 @@ pub(super) struct Recent {
     combined: Option<(Vec<FileRef>, Combined)>,
     /// The packs whose contents this node has checked, by the hash of their files and places.
     pub(super) checked_packs: BTreeMap<ObjectId, FileRef>,
+    pub(super) promises: Promises,
+}
+
+impl Recent {
+    fn remember(&mut self, id: ObjectId, submit: Option<ObjectId>, read_at: Instant, directory: &Directory) {
+        if !directory.has_entries(MIN_RECENT_ENTRIES) {
+            return;
+        }
+        self.directories.retain(|(other, of, ..)| (*other, *of) != (id, submit));
+        self.directories.push_front((id, submit, read_at, directory.clone()));
+        let mut room = MAX_RECENT * MAX_DIRECTORY_FILES;
+        self.directories.retain(|(.., directory)| {
+            let entries =
+                if let Directory::Listed(contents) = directory { contents.tree.entries() } else { usize::MAX };
+            room.checked_sub(entries.clamp(MIN_COUNTED_ENTRIES, MAX_DIRECTORY_FILES))
+                .inspect(|rest| room = *rest)
+                .is_some()
+        });
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -78,7 +102,17 @@ impl ClusterFiles {
             );
         }
         let packs = self.store_packs(contents).await?;
-        self.store_record(FileContent::Directory(files), None, contents.time_order(), packs).await
+        // The submit that follows an upload reads the list again, and so does the return of its results.
+        let is_as_stored = matches!(self.purpose, Purpose::Read(_))
+            && tree.entries() >= MIN_RECENT_ENTRIES
+            && contents.named_files().count() == tree.files.len()
+            && contents.places.values().all(|place| packs.contains(&place.pack));
+        let stored = self.store_record(FileContent::Directory(files), None, contents.time_order(), packs).await?;
+        if is_as_stored {
+            let directory = Directory::Listed(Arc::new(contents.clone()));
+            self.recent.lock().remember(stored.id, None, Instant::now(), &directory);
+        }
+        Ok(stored)
     }
 
     /// Checks stored shards, and stores their directory with these further entries.
@@ -127,12 +161,7 @@ impl ClusterFiles {
                 (file.id, submit, Instant::now(), directory)
             }
         };
-        if directory.has_entries(MIN_RECENT_ENTRIES) {
-            let recent = &mut self.recent.lock().directories;
-            recent.retain(|(id, of, ..)| (*id, *of) != (file.id, submit));
-            recent.push_front((file.id, submit, read_at, directory.clone()));
-            recent.truncate(MAX_RECENT);
-        }
+        self.recent.lock().remember(file.id, submit, read_at, &directory);
         Ok(Some(directory))
     }
 
@@ -194,7 +223,24 @@ impl ClusterFiles {
     #[doc(hidden)]
     pub async fn contents(&self, directory: FileRef) -> Result<Option<Arc<Contents>>, RequestError> {
         // An equal input of an earlier submit may be in memory, with another order of times.
-        let Some(directory) = self.directory(directory, Some(directory.id)).await? else { return Ok(None) };
+        self.contents_for(directory, Some(directory.id)).await
+    }
+
+    /// Like [`contents`](Self::contents), for a reader that needs no times.
+    ///
+    /// # Errors
+    /// As [`tree`](Self::tree).
+    #[doc(hidden)]
+    pub async fn contents_with_any_times(&self, directory: FileRef) -> Result<Option<Arc<Contents>>, RequestError> {
+        self.contents_for(directory, None).await
+    }
+
+    async fn contents_for(
+        &self,
+        directory: FileRef,
+        submit: Option<ObjectId>,
+    ) -> Result<Option<Arc<Contents>>, RequestError> {
+        let Some(directory) = self.directory(directory, submit).await? else { return Ok(None) };
         let mut all = match &directory {
             Directory::Listed(contents) => return Ok(Some(Arc::clone(contents))),
             Directory::Sharded(entries, _) => {

@@ -40,7 +40,7 @@ impl ClusterFiles {
         let key = key_of(&group, places);
         let checked = self.recent.lock().checked_packs.get(&key).copied();
         if let Some(pack) = checked {
-            return self.record(pack).await.map(|_| pack);
+            return self.check_existence(pack).await.map(|()| pack);
         }
         let by_id = self.read_small(group.clone(), places).map_ok(|blob| (piece_of(&blob).id, blob));
         let blobs: BTreeMap<ObjectId, Blob> = by_id.try_collect().await?;
@@ -110,7 +110,7 @@ impl ClusterFiles {
 
     async fn missing_among(&self, files: Vec<FileRef>) -> Vec<FileRef> {
         let if_missing = |file| async move {
-            self.record(file).await.is_err_and(|error| error.code == ErrorCode::NotFound).then_some(file)
+            self.check_existence(file).await.is_err_and(|error| error.code == ErrorCode::NotFound).then_some(file)
         };
         stream::iter(files)
             .map(if_missing)
