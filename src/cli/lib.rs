@@ -112,6 +112,8 @@ type Cli = Program<Command>;
 enum FrequentCommand {
     Run(Box<run::RunArgs>),
     Submit(Box<SubmitArgs>),
+    #[command(subcommand)]
+    Slurm(slurm::SlurmCommand),
 }
 
 #[derive(Debug, Subcommand)]

@@ -112,7 +112,13 @@ impl Request {
     pub(super) fn json(self, body: &Value) -> Self {
         let jobs = body["jobs"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let jobs_in_body = jobs.map(str::to_owned).collect();
-        Self { body: Some(("application/json", body.to_string().into())), jobs_in_body, ..self }
+        Self { jobs_in_body, ..self.json_without_jobs(body) }
+    }
+
+    /// For a large body, whose detour through a [`Value`] would take longer than the request.
+    pub(super) fn json_without_jobs(self, body: &impl serde::Serialize) -> Self {
+        let bytes = serde_json::to_vec(body).expect("the bodies have only maps with text keys");
+        Self { body: Some(("application/json", bytes.into())), ..self }
     }
 
     /// The parts of the path, the query and the body that can be ids of jobs.

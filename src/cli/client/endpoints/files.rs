@@ -99,7 +99,7 @@ impl Client {
     }
 
     pub(crate) fn store_directory(&self, directory: &DirectoryBody) -> Call<'_, FileRef> {
-        self.call(self.upload_request("/v1/directories").json(&json!(directory))).patient()
+        self.call(self.upload_request("/v1/directories").json_without_jobs(directory)).patient()
     }
 
     pub(crate) fn missing_pieces(&self, pieces: &[ObjectId]) -> Call<'_, MissingView> {

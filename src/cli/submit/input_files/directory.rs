@@ -12,6 +12,7 @@ use flockwork_model::stored::{Contents, DirectoryBody};
 use super::hash_index::HashIndex;
 use super::leases::remember;
 use super::scan::Listing;
+use super::shared_upload::{MIN_SHARED_BYTES, wait_for_turn};
 use super::sources::Source;
 use super::turn::Turn;
 use super::upload::upload;
@@ -42,12 +43,22 @@ pub(super) async fn store_files_in_turn(
         .flat_map(|(at, listing)| Source::all_of(&listing.files, client.is_some()).into_iter().map(move |it| (at, it)));
     let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
     let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
-    let indexes: Vec<Option<HashIndex>> = listings.iter().map(|listing| HashIndex::of(listing)).collect();
+    let open_indexes = || listings.iter().map(|listing| HashIndex::of(listing)).collect::<Vec<Option<HashIndex>>>();
+    let mut indexes = open_indexes();
+    let is_large = sources.iter().map(Source::size).sum::<u64>() >= MIN_SHARED_BYTES;
+    let (mut lock, has_waited) = match indexes.iter().flatten().find_map(HashIndex::first_read_lock) {
+        Some(path) if is_large && client.is_some() && turn.is_none() => wait_for_turn(&path).await,
+        Some(_) | None => (None, false),
+    };
+    if has_waited {
+        (lock, indexes) = (None, open_indexes());
+    }
     let of_sources: Vec<Option<&HashIndex>> = positions.iter().map(|at| indexes[*at].as_ref()).collect();
     let uploads = upload(client, &sources, &of_sources, turn).await?;
     if let Err(error) = indexes.into_iter().flatten().try_for_each(|index| index.save(client.is_some())) {
         note(&format!("cannot save the index of the inputs, so the next command reads them again: {error}"));
     }
+    drop(lock);
     for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(uploads) {
         let (contents, sent) = &mut stored[at];
         source.add_to(contents, uploaded.file, &uploaded.packed);

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use flockwork_io::file_version::{FileVersion, has_writer, is_in_memory};
 use flockwork_io::{directory_id, private};
+use flockwork_model::encoding;
 use flockwork_model::file::FileRef;
 use flockwork_model::spec::FileSystemKind;
 use parking_lot::Mutex;
@@ -64,7 +65,7 @@ impl HashIndex {
             return None;
         }
         let file = Notes::of(&real_path(listing.first_path.as_ref()?)?)?.file("index").ok()?;
-        let saved = serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
+        let saved = encoding::read_untrusted(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
         Some(Self { file, saved, used: Mutex::default(), devices: Mutex::default() })
     }
 
@@ -131,6 +132,11 @@ impl HashIndex {
         self.file.with_extension("upload")
     }
 
+    /// The file whose lock a command holds while it reads the whole input. `None` if an earlier command has.
+    pub(super) fn first_read_lock(&self) -> Option<PathBuf> {
+        self.saved.is_empty().then(|| self.file.with_extension("reading"))
+    }
+
     pub(super) fn save(self, is_sent: bool) -> io::Result<()> {
         let mut used = self.used.into_inner();
         if is_sent {
@@ -143,8 +149,8 @@ impl HashIndex {
             delete_idle_beside(&self.file);
         }
         let next = self.file.with_extension(format!("{:016x}.index", rand::random::<u64>()));
-        let json = serde_json::to_vec(&used)?;
-        let written = private::file_options().create_new(true).write(true).open(&next)?.write_all(&json);
+        let bytes = encoding::to_vec(&used).map_err(io::Error::other)?;
+        let written = private::file_options().create_new(true).write(true).open(&next)?.write_all(&bytes);
         written.and_then(|()| fs::rename(&next, &self.file)).inspect_err(|_| _ = fs::remove_file(&next))
     }
 }
@@ -167,8 +173,9 @@ fn delete_idle_beside(index: &Path) {
         if path.extension() == index.extension()
             && path.metadata().is_ok_and(|found| is_old(found.accessed()) && is_old(found.modified()))
         {
-            let _ = fs::remove_file(path.with_extension("upload"));
-            let _ = fs::remove_file(path);
+            for file in [path.with_extension("upload"), path.with_extension("reading"), path] {
+                let _ = fs::remove_file(file);
+            }
         }
     }
 }

@@ -153,8 +153,8 @@ impl IgnoreRules {
     pub(super) fn excludes(&self, name: &str, is_dir: bool, may_be_link: bool) -> bool {
         let path = self.root.join(name);
         let is_local = || {
-            self.usually_local.matched(&path, is_dir).is_ignore()
-                || self.credentials.matched(&path, is_dir).is_ignore()
+            self.usually_local.matched(name, is_dir).is_ignore()
+                || self.credentials.matched(name, is_dir).is_ignore()
                 || may_be_link && self.is_link_to(&self.credentials, &path, is_dir)
                 || self.is_collected(name)
                 || self.is_hidden_in_home(name)
@@ -202,7 +202,7 @@ impl IgnoreRules {
 
     /// Also finds the backup of an editor, and a name in capitals.
     fn has_name_in(&self, names: &Gitignore, name: &str, is_dir: bool) -> bool {
-        names.matched(self.root.join(name.trim_end_matches('~').to_lowercase()), is_dir).is_ignore()
+        names.matched(name.trim_end_matches('~').to_lowercase(), is_dir).is_ignore()
     }
 
     fn is_ignored_by_git(&self, path: &Path, is_dir: bool) -> bool {

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use flockwork_model::file::{
-    FileContent, MAX_DIRECTORY_FILES, MAX_FILE_BYTES, TOP, Tree, check_path, count_with_directories, is_within,
-    link_destination,
+    FileContent, MAX_DIRECTORY_FILES, MAX_FILE_BYTES, MODE_BITS, TOP, Tree, check_path, count_with_directories,
+    is_within, link_destination,
 };
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, MAX_TREE_FILES, needs_packs};
 use indicatif::ProgressBar;
@@ -27,6 +27,9 @@ use crate::output::error::Failure;
 
 /// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
 pub(super) const MAX_COUNTED_FILES: usize = MAX_TREE_FILES + 200_000;
+
+/// JSON needs at most 6 KiB for a path, and the attributes of a directory may have 4 MiB.
+const MAX_UNCHECKED_ATTRIBUTES: usize = 600;
 
 static USER: LazyLock<u32> = LazyLock::new(|| rustix::process::geteuid().as_raw());
 
@@ -138,13 +141,14 @@ impl Listing {
         above.push(identity(found));
         for (entry, kind) in entries.into_iter().zip(types).filter(|(entry, _)| !is_temporary_name(entry)) {
             let path = path.join(&entry);
-            if self.leaves_out(&joined(name, &entry.to_string_lossy()), &path, kind) {
+            let name = joined(name, &entry.to_string_lossy());
+            if self.leaves_out(&name, &path, kind) {
                 continue;
             }
             let entry = entry.to_str().ok_or_else(|| {
                 Failure::usage(format!("--in: the name of {path:?} is not UTF-8")).with_hint("rename it")
             })?;
-            let added = self.add_entry(&joined(name, entry), &path, &joined(within, entry), above);
+            let added = self.add_entry(&name, &path, &joined(within, entry), above);
             // Another program may have deleted its temporary file since the directory was read.
             if added.is_err() && !path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
                 return added;
@@ -284,7 +288,10 @@ impl Listing {
 
     /// Checks the limits of a node for the whole directory.
     pub(super) fn check_size(&self) -> Result<(), Failure> {
-        if needs_packs(self.files.keys()) {
+        // Only links can be invalid, and so few entries are within the limits, however long their paths are.
+        let is_small =
+            self.links.is_empty() && self.directories.len() + self.unusual_modes() <= MAX_UNCHECKED_ATTRIBUTES;
+        if is_small || needs_packs(self.files.keys()) {
             return Ok(());
         }
         let outline = Contents::from(self.outline());
@@ -292,6 +299,10 @@ impl Listing {
         encoded
             .map(drop)
             .map_err(|invalid| Failure::usage(format!("--in: links, directories and modes: {}", invalid.message)))
+    }
+
+    fn unusual_modes(&self) -> usize {
+        self.files.values().filter(|file| ![0o644, 0o755].contains(&(file.mode & MODE_BITS))).count()
     }
 
     /// Returns the directory with its paths and modes, but with no contents.
@@ -329,7 +340,7 @@ fn is_directory_of_node(entries: &[OsString]) -> bool {
 }
 
 fn joined(dir: &str, name: &str) -> String {
-    if dir.is_empty() || dir == TOP { name.to_owned() } else { format!("{dir}/{name}") }
+    if dir.is_empty() || dir == TOP { name.to_owned() } else { [dir, "/", name].concat() }
 }
 
 pub(super) fn too_large(message: &str) -> Failure {

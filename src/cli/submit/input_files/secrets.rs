@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::{self, Metadata};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
 use std::time::SystemTime;
@@ -127,8 +128,11 @@ struct HarmlessFiles {
     /// Other expressions give other hashes.
     key: [u8; 32],
     saved: HashSet<[u8; 16]>,
-    today: Vec<[u8; 16]>,
-    has_news: bool,
+    /// Whether the file ends within a hash, so that nothing can be appended.
+    is_torn: bool,
+    /// Those of `saved` that still exist, and those that this command has searched.
+    known: Vec<[u8; 16]>,
+    new: Vec<[u8; 16]>,
 }
 
 impl HarmlessFiles {
@@ -140,6 +144,7 @@ impl HarmlessFiles {
             opened_at: Some(SystemTime::now()),
             key: blake3::hash(FILE_RULES.private_contents.concat().as_bytes()).into(),
             saved: bytes.as_chunks().0.iter().copied().collect(),
+            is_torn: !bytes.len().is_multiple_of(16),
             ..Self::default()
         }
     }
@@ -150,25 +155,26 @@ impl HarmlessFiles {
         let named = [version.bytes().as_flattened(), name.as_bytes()].concat();
         let hash = blake3::keyed_hash(&self.key, &named).as_bytes().as_chunks().0[0];
         if self.saved.contains(&hash) {
-            self.today.push(hash);
+            self.known.push(hash);
             return true;
         }
         // The upload reports a file that cannot be read.
         let Ok(content) = fs::read(root.join(name)) else { return true };
         let is_harmless = !PRIVATE_CONTENT.is_match(&content);
         if is_harmless && self.opened_at.is_some_and(|now| version.is_settled_at(now)) {
-            self.today.push(hash);
-            self.has_news = true;
+            self.new.push(hash);
         }
         is_harmless
     }
 
     fn save(&self) {
-        if self.has_news
-            && let Some(file) = &self.file
-        {
-            // After an error, the next command reads the files again.
-            let _ = private::replace(file, self.today.as_flattened());
-        }
+        let Some(file) = self.file.as_ref().filter(|_| !self.new.is_empty()) else { return };
+        // After an error, the next command reads the files again.
+        let _ = if self.saved.len() > 2 * self.known.len() || self.is_torn {
+            private::replace(file, [self.known.as_flattened(), self.new.as_flattened()].concat().as_slice())
+        } else {
+            let opened = private::file_options().create(true).append(true).open(file);
+            opened.and_then(|mut opened| opened.write_all(self.new.as_flattened()))
+        };
     }
 }

@@ -1,4 +1,4 @@
-//! Lets one command upload a project or a large input, while the others that `make -j` has started there wait for it.
+//! Lets one command read and upload a project or a large input, while the others that `make -j` has started there wait for it.
 
 use std::fs::TryLockError;
 use std::path::Path;

@@ -49,6 +49,9 @@ pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The number of threads that read files for their ids.
 const MAX_READERS: usize = 4;
 
+/// For so few files, of which the index mostly knows all, threads cost more than they save.
+const MAX_FILES_OF_ONE_READER: usize = 2_000;
+
 /// A content after its upload.
 #[derive(Debug)]
 pub(super) struct Uploaded {
@@ -163,6 +166,11 @@ fn hash_all(sources: &[Source<'_>], indexes: &[Option<&HashIndex>], with_pipes: 
         io::Result::Ok(Some((pieces, packed, changed.unwrap_or_default())))
     };
     let numbered: Vec<(usize, &Source<'_>)> = sources.iter().enumerate().collect();
+    let (files, bytes) =
+        sources.iter().fold((0, 0), |(files, bytes), it| (files + it.files().len(), bytes + it.size()));
+    if files <= MAX_FILES_OF_ONE_READER && bytes <= PIECE_BYTES as u64 {
+        return numbered.iter().map(hash).collect();
+    }
     std::thread::scope(|scope| {
         let shares = numbered.chunks(sources.len().div_ceil(MAX_READERS).max(1));
         let readers: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().map(hash).collect::<Vec<_>>())).collect();
