@@ -707,7 +707,7 @@ fn each_of_many_jobs_has_its_own_answer() {
     assert_eq!(stdout_of(&assert), format!("{:032x}\n{:032x}\n", 0, 2));
     assert!(stderr_of(&assert).contains("error: that one not"));
     let last = std::fs::read_to_string(home.path().join(".local/state/flockwork/last")).unwrap();
-    assert_eq!(last, format!("{:032x}", 2));
+    assert_eq!(last.lines().next().unwrap(), format!("{:032x}", 2));
 }
 
 #[test]

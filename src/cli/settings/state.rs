@@ -26,9 +26,8 @@ use serde::{Deserialize, Serialize};
 use super::shared_home;
 use crate::output::error::{Failure, Kind};
 
+/// The id of the newest job, and in a second line the directory from which it was submitted.
 const LAST_JOB: &str = "last";
-/// The id of the newest job, and then the directory from which it was submitted.
-const LAST_DIRECTORY: &str = "last-directory";
 const LAST_LIST: &str = "last-list.json";
 const LOCAL_CLUSTER: &str = "local-cluster.json";
 const CLUSTER_LOG: &str = "local-cluster.log";
@@ -141,20 +140,19 @@ impl StateFolder {
             self.forget_old_jobs();
         }
         let directory = std::env::current_dir().unwrap_or_default();
-        self.of_caller().write(LAST_DIRECTORY, format!("{job}{}", directory.display()).as_bytes())?;
-        self.of_caller().write(LAST_JOB, job.to_string().as_bytes())
+        self.of_caller().write(LAST_JOB, format!("{job}\n{}", directory.display()).as_bytes())
     }
 
     /// Returns the directory from which the newest job was submitted, if that is `job`.
     pub(crate) fn directory_of_last(&self, job: ObjectId) -> Option<PathBuf> {
-        let text = std::fs::read_to_string(self.of_caller().path(LAST_DIRECTORY)?).ok()?;
-        text.strip_prefix(&job.to_string()).filter(|directory| !directory.is_empty()).map(PathBuf::from)
+        let text = std::fs::read_to_string(self.of_caller().path(LAST_JOB)?).ok()?;
+        text.strip_prefix(&format!("{job}\n")).filter(|directory| !directory.is_empty()).map(PathBuf::from)
     }
 
     /// Returns the newest submitted job.
     pub(crate) fn last(&self) -> Result<ObjectId, Failure> {
         let text = self.of_caller().path(LAST_JOB).and_then(|path| std::fs::read_to_string(path).ok());
-        text.and_then(|text| text.trim().parse().ok()).ok_or_else(|| {
+        text.and_then(|text| text.lines().next()?.parse().ok()).ok_or_else(|| {
             Failure::new(Kind::NotFound, "`last` is unknown: no job was submitted from here yet")
                 .with_hint("`flockwork ps` lists all jobs")
         })
