@@ -48,7 +48,7 @@ impl JobInputs {
         let place = move || {
             let mut linker = Linker { reuse: reuse.as_deref(), entries: Entries::new(), has_copies: false };
             let is_mounted = is_mountable && (is_container || DataMounts::can_mount_from_cache());
-            let intact = Some(source.path()).filter(|_| !is_mounted && source.check_unless_recent());
+            let intact = (!is_mounted && source.check_unless_recent()).then_some(source.path());
             if linker.reuse.map_or(Ok(false), |reuse| reuse.reuse_linked(&name, intact))? {
                 return Ok(Placed::Links(BTreeMap::new()));
             }
