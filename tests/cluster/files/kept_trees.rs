@@ -202,3 +202,16 @@ async fn tree_is_never_given_to_another_user() {
     let files: Vec<&str> = printed.lines().collect();
     assert!(files[0] != files[1] && files[0] == files[2], "{printed}");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn changes_to_linked_data_are_found_after_a_job_that_made_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster_without_root(dir.path()).await;
+    let script = r#"mkdir -p set/deep; (cd set/deep; seq 260 | split -l1 -a3)
+        job() { flockwork run --data set --require node=node-0 -- sh -c "$1"; }
+        job true; job 'echo new >set/deep/index'; flockwork fetch last --to added >&2; cat added/set/deep/index
+        job true; job 'chmod u+w set/deep/xaaa; echo written >set/deep/xaaa' || echo failed
+        job 'cat set/deep/xaaa; ls set/deep | wc -l'"#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "new\nfailed\n1\n260\n");
+}
