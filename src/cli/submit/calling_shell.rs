@@ -109,7 +109,9 @@ fn may_loop_over_input(script: &str, is_redirected: bool) -> bool {
         if !is_caller && (first == Some(".") || has(&["source", "eval"])) {
             return true;
         }
-        loops.extend(has(&LOOPS).then_some((is_piped, false)));
+        if has(&LOOPS) {
+            loops.push((is_piped, false));
+        }
         if let Some((_, reads)) = loops.last_mut() {
             *reads |= has(&READERS);
         }

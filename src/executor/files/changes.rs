@@ -6,7 +6,8 @@
 //!   too, so in that case the content decides. It always does in a tmpfs. For a small directory without `sync`, the size
 //!   and the time decide alone.
 //! - A directory of `data` can have a million files, so only `sync` lists them, to learn of deletions. Otherwise their
-//!   times tell the new ones, unless [no directory has changed](super::linked_trees). A mounted directory is empty for the node, and costs nothing.
+//!   times tell the new ones, unless [no directory has changed](super::linked_trees). A mounted directory is empty
+//!   for the node, and costs nothing.
 //! - Each file is looked up from the open directory, because the whole path has some twenty parts.
 //! - New environments and caches are not searched. Those that came with the inputs are.
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.

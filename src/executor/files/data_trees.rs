@@ -90,7 +90,7 @@ enum Placed {
 /// Fills a directory of a job with hard links. All its methods block.
 struct Linker<'a> {
     reuse: Option<&'a TreeReuse>,
-    /// What the directory has now, if it can pass to a later job.
+    /// The entries that the directory has now. Empty unless it can pass to a later job.
     entries: Entries,
     has_copies: bool,
 }

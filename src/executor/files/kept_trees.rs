@@ -194,7 +194,7 @@ impl Listing {
 #[derive(Debug, Default)]
 pub(super) struct TreeReuse {
     own: PathBuf,
-    /// What no input has asked for yet.
+    /// The entries and linked trees that no input has asked for yet.
     spare: Mutex<Inventory>,
     /// The entries of shared directories, which a snapshot does not list.
     pub(super) shared: Mutex<Inventory>,
