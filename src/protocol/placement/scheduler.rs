@@ -476,6 +476,10 @@ impl Scheduler {
         self.waiting.get(&job).map(|waiting| &waiting.class)
     }
 
+    pub(super) fn first_of_its_class(&self, job: ObjectId) -> Option<ObjectId> {
+        Some(self.classes.get(self.class_of(job)?)?.first()?.job)
+    }
+
     /// Whether the job waits, and has been due for `time`.
     pub fn has_waited(&self, now: Moment, job: ObjectId, time: Duration) -> bool {
         self.waiting.get(&job).is_some_and(|waiting| now.since(waiting.due_since.moment()) >= time)

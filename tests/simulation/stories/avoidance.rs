@@ -36,6 +36,21 @@ fn checker_finds_a_job_that_waits_after_one_failure() {
 }
 
 #[test]
+fn no_room_is_kept_for_jobs_that_have_begun_to_avoid_the_node() {
+    let mut world = cluster_with(Options { slots: 4, ..options(1) }, &[USUAL, Quirks { lacks_module: true, ..USUAL }]);
+    let require = [("node".into(), "n1".into())].into();
+    world.submit(0, array(4, Spec { preemptible: true, require, ..work(900_000, 0) }));
+    world.run_for(SECOND * 10);
+    world.submit(0, array(40, with("IMPORTS", 1, work(100_000, 0))));
+    world.run_for(SECOND * 20);
+    for _ in 0..100 {
+        world.run_for(SECOND);
+        assert!(world.run_until(SECOND * 10, |world| world.ledger.running().count() == 8));
+    }
+    world.assert_no_violation();
+}
+
+#[test]
 fn retry_waits_for_another_node_only_after_three_failures_and_says_why() {
     let mut world = one_free_node(None);
     let node = world.nodes[1].id;

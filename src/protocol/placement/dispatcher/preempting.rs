@@ -47,14 +47,22 @@ impl Dispatcher {
         if !self.preemption_requests.poll_round(cx.now.moment) {
             return;
         }
-        let (scheduler, view) = (&self.scheduler, cx.view);
-        self.preemption_requests.open.retain(|job, (node, _)| {
-            scheduler.contains(*job) && view.get(node).is_some_and(|member| member.takes_work())
+        let mut open = std::mem::take(&mut self.preemption_requests.open);
+        open.retain(|job, (node, _)| {
+            cx.view.get(node).is_some_and(|member| member.takes_work()) && self.would_use_room(cx, *job, *node)
         });
+        self.preemption_requests.open = open;
         self.choose_executors(cx);
         for (job, (node, need)) in self.preemption_requests.open.clone() {
             self.send(cx, node, Message::Preempt { job, need });
         }
+    }
+
+    /// Whether a job would be offered to `node` after a preemption. It waits behind the first job of its class, which may
+    /// avoid that node for longer. The node would then keep the room empty.
+    fn would_use_room(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
+        let first = self.scheduler.first_of_its_class(job);
+        first.is_some_and(|first| [job, first].into_iter().all(|job| self.may_run_later_on(cx, job, node)))
     }
 
     /// Opens a request for each job that has waited, and that fits on a node without its preemptible jobs.
@@ -79,7 +87,7 @@ impl Dispatcher {
                     continue;
                 };
                 let need = class.shape.need.clone();
-                let fits = |node: NodeId, room: &Resources| room.fits(&need) && self.may_run_later_on(cx, job, node);
+                let fits = |node: NodeId, room: &Resources| room.fits(&need) && self.would_use_room(cx, job, node);
                 let Some((node, room)) = rooms.iter_mut().find(|(node, room)| fits(*node, room)) else { break };
                 if let Some(queue) = scheduler.queue_of(job) {
                     let requested = of_queues.entry(&queue.name).or_default();
