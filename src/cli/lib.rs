@@ -109,6 +109,7 @@ type Cli = Program<Command>;
 
 // Scripts call these in loops. Their options are built without those of all other commands.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 enum FrequentCommand {
     Run(Box<run::RunArgs>),
     Submit(Box<SubmitArgs>),
