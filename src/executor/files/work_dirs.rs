@@ -32,9 +32,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, statat};
+use rustix::fs::{AtFlags, Mode, OFlags, statat};
 
-use super::access::open_dir;
 use super::changes::SNAPSHOT_FILE;
 use super::kept_trees::Listing;
 use super::left_files::LEFT_NAME;
@@ -144,7 +143,8 @@ pub(crate) struct WorkDir {
 type Change = (i64, i64);
 
 impl WorkDir {
-    fn at(path: PathBuf) -> Self {
+    /// A directory that this release has created.
+    pub(crate) fn at(path: PathBuf) -> Self {
         Self {
             own: path.join(LEVELS).join(OWN_NAME),
             path,
@@ -170,7 +170,8 @@ impl WorkDir {
     }
 
     fn changes(&self) -> io::Result<Vec<Change>> {
-        let (top, own) = (open_dir(&self.path)?, format!("{LEVELS}/{OWN_NAME}"));
+        let top = rustix::fs::open(&self.path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        let own = format!("{LEVELS}/{OWN_NAME}");
         let levels = LEVELS.match_indices('_').map(|(at, _)| &LEVELS[..=at]);
         let of = |name: &str| {
             let found = statat(&top, name, AtFlags::SYMLINK_NOFOLLOW)?;
@@ -474,7 +475,8 @@ mod tests {
     fn next_work_dir_gets_only_levels_that_are_as_new() {
         let dir = tempfile::tempdir().unwrap();
         let work_dirs = WorkDirPool::new(dir.path().join("work-dirs"));
-        let changes: [(fn(&Path), bool); 5] = [
+        type Action = fn(&Path);
+        let changes: [(Action, bool); 5] = [
             (|own| fs::write(own.join("file"), "x").unwrap(), true),
             (|own| fs::remove_dir(own).unwrap(), true),
             (|own| fs::write(own.join("../file"), "x").unwrap(), false),

@@ -12,10 +12,12 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
 
 use super::account::may_execute;
 use super::hook_script;
@@ -23,7 +25,7 @@ use crate::sandbox::planted_paths::OtherUsers;
 use crate::sandbox::private_mounts::PrivateMounts;
 use flockwork_io::directory_id;
 use flockwork_model::call::LacksDirectory;
-use flockwork_model::spec::{CwdOrigin, Spec};
+use flockwork_model::spec::{CwdOrigin, DirectoryId, FileSystemKind, Spec};
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
 pub(crate) const MAX_PATH_DIRS: usize = 256;
@@ -168,7 +170,22 @@ fn check(dir: &Path, origin: Option<&CwdOrigin>) -> Result<(), DirError> {
 
 fn is_other_directory(dir: &Path, origin: &CwdOrigin) -> bool {
     let has_rebooted = directory_id::has_seen_boot(origin.directory.boot);
-    directory_id::read(dir).is_ok_and(|own| !own.is_same(&origin.directory, has_rebooted))
+    id_of(dir).is_ok_and(|own| !own.is_same(&origin.directory, has_rebooted))
+}
+
+/// Reading an id takes a system call for each part of the path, and all tasks of an array ask for the same one.
+fn id_of(dir: &Path) -> io::Result<DirectoryId> {
+    static LAST: Mutex<Option<(PathBuf, DirectoryId)>> = Mutex::new(None);
+    let found = fs::metadata(dir)?;
+    if let Some((path, id)) = &*LAST.lock()
+        && (path.as_path(), id.device, id.inode) == (dir, found.dev(), found.ino())
+    {
+        return Ok(id.clone());
+    }
+    let id = directory_id::read(dir)?;
+    // Another server can be mounted with the same numbers.
+    *LAST.lock() = (id.file_system == FileSystemKind::Local).then(|| (dir.to_owned(), id.clone()));
+    Ok(id)
 }
 
 /// Joins two search paths: the submitter's directories, followed by those of the node that are not among them.

@@ -25,7 +25,7 @@ pub(super) fn prepare(
     has_private_mounts: bool,
     is_displaced: bool,
 ) -> io::Result<PathBuf> {
-    let (pool, work_dir) = (work_dir.parent().unwrap_or(work_dir), WorkDir::kept(work_dir.to_owned()));
+    let (pool, work_dir) = (work_dir.parent().unwrap_or(work_dir), WorkDir::at(work_dir.to_owned()));
     // The node keeps each new file of such a job, and temporary files must not pass for results.
     let keeps_all_files = !spec.keeps_files() && (is_displaced || spec.has_input_files());
     let is_separate = is_separate(spec) || keeps_all_files;
