@@ -6,14 +6,13 @@
 //! - Most commands work without them. Without a home directory, or with a full disk, `last`, the automatic address of a
 //!   local cluster, `up -d` and `down` are missing.
 //! - Each machine that shares the directory has its own local cluster ([`shared_home`]). The other files are the user's.
-//! - Each file is written under a temporary name and then renamed, so readers never see an incomplete file. Only `last`
-//!   is overwritten, by one short write, because a new file would slow down each submit.
+//! - Each file is written under a temporary name and then renamed, so readers never see an incomplete file.
 //! - `flockwork up` locks the file of its cluster while it runs. Without that lock, the file is out of date. A process
 //!   id alone could belong to another program by now.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -27,8 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::shared_home;
 use crate::output::error::{Failure, Kind};
 
-/// The id of the newest job, and in a second line the directory from which it was submitted. A zero byte ends it, and the rest
-/// is from earlier writes.
+/// The id of the newest job, and in a second line the directory from which it was submitted.
 const LAST_JOB: &str = "last";
 const LAST_LIST: &str = "last-list.json";
 const LOCAL_CLUSTER: &str = "local-cluster.json";
@@ -138,29 +136,23 @@ impl StateFolder {
 
     /// Stores the id of the newest submitted job. After an error, only `last` does not work.
     pub(crate) fn remember_last(&self, job: ObjectId) -> io::Result<()> {
-        let folder = self.of_caller();
-        if folder.0.as_ref().is_some_and(|folder| !folder.exists()) {
+        if self.of_caller().0.is_some_and(|folder| !folder.exists()) {
             self.forget_old_jobs();
         }
         let directory = std::env::current_dir().unwrap_or_default();
-        let mut file = private::file_options().create(true).write(true).open(folder.create()?.join(LAST_JOB))?;
-        file.write_all(format!("{job}\n{}\0", directory.display()).as_bytes())
+        self.of_caller().write(LAST_JOB, format!("{job}\n{}", directory.display()).as_bytes())
     }
 
     /// Returns the directory from which the newest job was submitted, if that is `job`.
     pub(crate) fn directory_of_last(&self, job: ObjectId) -> Option<PathBuf> {
-        let text = self.read_last()?;
+        let text = std::fs::read_to_string(self.of_caller().path(LAST_JOB)?).ok()?;
         text.strip_prefix(&format!("{job}\n")).filter(|directory| !directory.is_empty()).map(PathBuf::from)
-    }
-
-    fn read_last(&self) -> Option<String> {
-        let bytes = std::fs::read(self.of_caller().path(LAST_JOB)?).ok()?;
-        String::from_utf8(bytes.split(|byte| *byte == 0).next()?.to_vec()).ok()
     }
 
     /// Returns the newest submitted job.
     pub(crate) fn last(&self) -> Result<ObjectId, Failure> {
-        self.read_last().and_then(|text| text.lines().next()?.parse().ok()).ok_or_else(|| {
+        let text = self.of_caller().path(LAST_JOB).and_then(|path| std::fs::read_to_string(path).ok());
+        text.and_then(|text| text.lines().next()?.parse().ok()).ok_or_else(|| {
             Failure::new(Kind::NotFound, "`last` is unknown: no job was submitted from here yet")
                 .with_hint("`flockwork ps` lists all jobs")
         })
