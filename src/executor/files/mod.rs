@@ -22,7 +22,6 @@ pub(super) mod pools;
 pub(super) mod progress;
 mod resolve;
 mod search;
-mod spare_levels;
 mod unpacking;
 pub(super) mod unstored;
 mod unstored_reads;

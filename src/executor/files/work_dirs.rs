@@ -37,7 +37,6 @@ use rustix::fs::{AtFlags, Mode, OFlags, statat};
 use super::changes::SNAPSHOT_FILE;
 use super::kept_trees::Listing;
 use super::left_files::LEFT_NAME;
-use super::spare_levels::SpareLevels;
 use crate::launch::account::Identity;
 use crate::layout::Layout;
 use flockwork_io::log::{info, warn};
@@ -111,7 +110,6 @@ pub(crate) fn owners_in(dir: &Path) -> Vec<Identity> {
 pub(crate) struct WorkDirPool {
     dir: PathBuf,
     spare: Mutex<Vec<WorkDir>>,
-    spare_levels: SpareLevels,
     made: AtomicU64,
     retries: removal::Retries,
 }
@@ -238,21 +236,22 @@ impl WorkDir {
         self.exchange().join("result")
     }
 
-    fn make(&self, spare_levels: &SpareLevels) -> io::Result<()> {
+    fn make(&self) -> io::Result<()> {
         let mut builder = DirBuilder::new();
-        builder.recursive(true).mode(MODE).create(&self.path)?;
-        spare_levels.give_to(self);
+        builder.recursive(true).mode(MODE);
         builder.create(self.own())?;
         builder.create(self.exchange())
     }
 
     /// Empties the directories of the job. Returns whether the work directory can be reused.
     fn clear(&self, removal: &mut Removal) -> bool {
-        if !self.is_reusable || !self.directories().iter().all(|dir| has_original_owner_and_mode(dir)) {
+        let is_original = |dir: &PathBuf| has_original_owner_and_mode(dir).unwrap_or(false);
+        if !self.is_reusable || !self.directories().iter().all(is_original) {
             return false;
         }
         // Only a job with inputs has this file.
         let _ = fs::remove_file(self.path.join(SNAPSHOT_FILE));
+        let has_entries = |dir: &Path, count| fs::read_dir(dir).is_ok_and(|entries| entries.count() == count);
         has_entries(&self.path, 3)
             && self.levels().iter().all(|level| has_entries(level, 1))
             && [self.own(), self.exchange(), self.tmp()].iter().all(|dir| removal.empty(dir).is_ok())
@@ -264,8 +263,7 @@ pub(crate) type CarriedPool = (u64, Vec<PathBuf>);
 impl WorkDirPool {
     /// An empty pool. `dir` is created with the first work directory.
     pub(crate) fn new(dir: PathBuf) -> Self {
-        let (spare, spare_levels, made, retries) = Default::default();
-        Self { dir, spare, spare_levels, made, retries }
+        Self { dir, spare: Mutex::default(), made: AtomicU64::new(0), retries: removal::Retries::default() }
     }
 
     /// The parent directory of all work directories.
@@ -289,7 +287,7 @@ impl WorkDirPool {
         let mut numbers = std::iter::repeat_with(|| self.made.fetch_add(1, Ordering::Relaxed));
         let number = numbers.find(is_free).unwrap_or_default();
         let work_dir = WorkDir { number, ..WorkDir::at(self.dir.join(number.to_string())) };
-        work_dir.make(&self.spare_levels)?;
+        work_dir.make()?;
         DirBuilder::new().recursive(true).mode(MODE).create(work_dir.tmp())?;
         Ok(work_dir)
     }
@@ -304,7 +302,7 @@ impl WorkDirPool {
         let path = self.dir.join(data_encoding::BASE32_DNSSEC.encode(&rand::random::<[u8; 7]>()));
         let work_dir =
             WorkDir { number: self.made.fetch_add(1, Ordering::Relaxed), is_reusable: false, ..WorkDir::at(path) };
-        work_dir.make(&self.spare_levels)?;
+        work_dir.make()?;
         Ok(work_dir)
     }
 
@@ -334,7 +332,6 @@ impl WorkDirPool {
             self.give_back_untouched(work_dir);
             return Ok(());
         }
-        self.spare_levels.take_from(&work_dir, &self.dir, &mut removal);
         match removal.remove(&work_dir.path) {
             Err(error) if removal::is_temporary(&error) => {
                 info!(dir = %work_dir.path.display(), %error, "a work directory will be removed later");
@@ -351,9 +348,8 @@ impl WorkDirPool {
         self.spare.lock().push(work_dir);
     }
 
-    /// The number of the next directory, and the unused ones. Blocks.
+    /// The number of the next directory, and the unused ones.
     pub(crate) fn hand_over(&self) -> CarriedPool {
-        self.spare_levels.remove_all();
         (self.made.load(Ordering::Relaxed), self.spare.lock().iter().map(|dir| dir.path.clone()).collect())
     }
 
@@ -370,7 +366,6 @@ impl WorkDirPool {
                 warn!(dir = %work_dir.path.display(), %error, "cannot remove a work directory");
             }
         }
-        self.spare_levels.remove_all();
         // These fail if jobs have left files, or if a job could not be ended. The next start then removes the rest.
         let _ = fs::remove_dir(self.dir.join(LEFT_NAME));
         let _ = fs::remove_dir(&self.dir);
@@ -405,17 +400,12 @@ pub(crate) fn entries_below(dir: &Path) -> impl Iterator<Item = fs::DirEntry> + 
     })
 }
 
-pub(super) fn has_entries(dir: &Path, count: usize) -> bool {
-    fs::read_dir(dir).is_ok_and(|entries| entries.count() == count)
-}
-
-pub(super) fn has_original_owner_and_mode(dir: &Path) -> bool {
-    fs::symlink_metadata(dir).is_ok_and(|found| {
-        found.is_dir()
-            && found.mode() & 0o7777 == MODE
-            && found.uid() == rustix::process::geteuid().as_raw()
-            && found.gid() == rustix::process::getegid().as_raw()
-    })
+fn has_original_owner_and_mode(dir: &Path) -> io::Result<bool> {
+    let metadata = fs::symlink_metadata(dir)?;
+    Ok(metadata.is_dir()
+        && metadata.mode() & 0o7777 == MODE
+        && metadata.uid() == rustix::process::geteuid().as_raw()
+        && metadata.gid() == rustix::process::getegid().as_raw())
 }
 
 #[cfg(test)]
@@ -469,33 +459,6 @@ mod tests {
             assert!(!path.exists());
         }
         assert!(victim.exists());
-    }
-
-    #[test]
-    fn next_work_dir_gets_only_levels_that_are_as_new() {
-        let dir = tempfile::tempdir().unwrap();
-        let work_dirs = WorkDirPool::new(dir.path().join("work-dirs"));
-        type Action = fn(&Path);
-        let changes: [(Action, bool); 5] = [
-            (|own| fs::write(own.join("file"), "x").unwrap(), true),
-            (|own| fs::remove_dir(own).unwrap(), true),
-            (|own| fs::write(own.join("../file"), "x").unwrap(), false),
-            (|own| fs::write(own.join("../../../file"), "x").unwrap(), false),
-            (|own| fs::set_permissions(own.join("../.."), fs::Permissions::from_mode(0o777)).unwrap(), false),
-        ];
-        for (change, is_reused) in changes {
-            let first = work_dirs.take_unique().unwrap();
-            // The open directory keeps its inode from being given to a new one.
-            let level = fs::File::open(&first.levels()[0]).unwrap();
-            change(&first.own());
-            work_dirs.give_back(first).unwrap();
-            let second = work_dirs.take_unique().unwrap();
-            assert_eq!(second.levels()[0].metadata().unwrap().ino() == level.metadata().unwrap().ino(), is_reused);
-            assert!(paths_below(second.path()).iter().all(|path| has_original_owner_and_mode(path)));
-            work_dirs.give_back(second).unwrap();
-        }
-        work_dirs.remove_spare();
-        assert!(!work_dirs.dir().exists());
     }
 
     #[test]
