@@ -146,8 +146,8 @@ LONG_NEEDS = {
     "snakemake": "python/snakemake python/flockrun/ src/cli/submit/software/ src/executor/software/ src/executor/files/"
     " examples/snakemake/ tests/end_to_end/laptop/",
     "package": "packaging/ Cargo.toml",
-    "portable arm": "packaging/build src/allocator src/io/os/ src/executor/sandbox/ tests/platforms/portable/"
-    " Cargo.lock",
+    "portable arm": "packaging/build src/allocator src/build.rs src/io/os/ src/executor/sandbox/"
+    " tests/platforms/portable/ Cargo.lock",
     "work": "src/model/jobs/ src/node/work/ src/cli/jobs/ tests/cluster/jobs/work/",
     "relay": "src/api/jobs/ src/cli/client/ src/cli/jobs/ src/cli/submit/ src/cli/compat/parallel/"
     " python/flockrun/ tests/stress/broken_requests/",
