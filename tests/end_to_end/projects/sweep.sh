@@ -84,7 +84,8 @@ laptop "$(on_node a token create ana --role submit 2>/dev/null | grep -o 'fwt_[^
 laptop 'head -c 9000000 /dev/urandom >corpus.bin; echo KEY=secret >.env; mkdir .venv; touch .venv/pyvenv.cfg
     printf "lr,seed\n0.5,1\n0.5,2\n0.5,3\n0.25,1\n0.25,2\n0.25,3\n" >params.csv'
 [[ ! -e /mnt/project ]] && laptop 'test ! -e /mnt/a' || exit 1
-submit=$(grep '^flockwork submit --project --table' projects.md)
+# Only the nodes have the wheels, so the laptop cannot have the active environment of the manual.
+submit=$(grep '^flockwork submit --project --table' projects.md | sed 's/ -- python / -- uv run /')
 results=$(grep '^flockwork results last' projects.md)
 
 echo "--- the first sweep, while node a is killed: $submit"
