@@ -219,7 +219,7 @@ def autoscaler(laptop: Machine, hosts: Hosts) -> None:
         return [line for name in "abc" for line in (hosts[name].home / "calls").read_text().splitlines()]
 
     command = "flockwork autoscale --min 3 --max 5 --idle 3s --hook /home/ana/scale.sh"
-    as_job = f"flockwork submit --name scaler --on-partition pause --restart -- {command}"
+    as_job = f"flockwork submit --name scaler --own-dir --on-partition pause --restart -- {command}"
     for start, stop in [(f"{command} &>log & echo $! >pid", "kill $(cat pid)"), (as_job, "flockwork cancel scaler")]:
         hosts["a"].run(start)
         laptop.run("flockwork submit --name burst --array 1-100 -- sleep 3600")
