@@ -62,7 +62,7 @@ def many(laptop: Machine, _: dict[str, Machine]) -> None:
     trace = "strace -fy --seccomp-bpf -e read,pread64,mmap -o ../reads"
     laptop.run(f"cd many; {trace} flockwork run --sync -- sh -c 'ls -R | wc -l >count'", timeout=900)
     reads = (laptop.home / "reads").read_text()
-    # strace puts the path of a descriptor into angle brackets. It also shows the first bytes of the index, which name a file.
+    # strace puts the path of a descriptor into angle brackets. The bytes that it shows of the index name a file too.
     assert ".index>" in reads and not re.search(r"/part[a-z]+>", reads)
     assert int((laptop.home / "many/count").read_text()) > 100_000
 
