@@ -12,3 +12,4 @@ pub(super) mod pod_marker;
 pub(super) mod pod_processes;
 mod proc_environ;
 mod process_group_table;
+pub(super) mod process_origins;

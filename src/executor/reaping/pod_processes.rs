@@ -1,6 +1,6 @@
 //! Finds the processes of a pod beside its first one, signals them, and waits for their end.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::pod_marker::{self, PodMarker};
 use super::proc_environ::EnvironmentReader;
 use flockwork_io::job_processes::{self, Process, number, split_with_descendants};
-use flockwork_io::procfs::{self, ListedProcess, Stat};
 
 /// How long a search may take. A process can hold a lock that the search needs.
 pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -120,35 +119,6 @@ impl PodProcesses {
         });
         self.seen.extend(own.iter().map(|process| (key(process), true)));
         own
-    }
-}
-
-/// Remembers where each process of the machine has come from, so that frequent searches read only the new processes.
-#[derive(Debug, Default)]
-pub(crate) struct ProcessOrigins(HashMap<ListedProcess, Origin>);
-
-#[derive(Debug)]
-struct Origin {
-    group: Option<u32>,
-    session: Option<u32>,
-    marker: Option<PodMarker>,
-}
-
-impl ProcessOrigins {
-    /// Lists the processes that were first seen in the group or session of `leader`, or with this marker. Blocks.
-    pub(crate) fn find(&mut self, leader: Pid, marker: &PodMarker) -> Vec<Pid> {
-        let (mut earlier, mut environments) = (std::mem::take(&mut self.0), EnvironmentReader::default());
-        let mut read = |process: Pid| {
-            let stat = Stat::of(process)?;
-            let marker = pod_marker::mark_of(process, &mut environments);
-            Some(Origin { group: stat.group(), session: stat.session(), marker })
-        };
-        let with_origin = |listed: ListedProcess| Some((listed, earlier.remove(&listed).or_else(|| read(listed.0))?));
-        self.0 = procfs::processes().filter_map(with_origin).collect();
-        let is_own = |origin: &Origin| {
-            [origin.group, origin.session].contains(&Some(number(leader))) || origin.marker.as_ref() == Some(marker)
-        };
-        self.0.iter().filter(|(_, origin)| is_own(origin)).map(|((process, _), _)| *process).collect()
     }
 }
 

@@ -25,7 +25,7 @@ use super::usage::{FIRST_SAMPLE, LargeProcess, MIN_LARGE_BYTES};
 use crate::context::Core;
 use crate::drivers::workers;
 use crate::pod::Pod;
-use crate::reaping::pod_processes::ProcessOrigins;
+use crate::reaping::process_origins::ProcessOrigins;
 use flockwork_io::machine::{Machine, MemoryKills};
 use flockwork_io::procfs::Status;
 use flockwork_model::attempt::Exit;
