@@ -8,13 +8,16 @@ use std::ffi::{c_int, c_long};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// `mi_option_arena_eager_commit` in `mimalloc.h`. The crate has no constant for it.
+/// `mi_option_arena_eager_commit` and `mi_option_allow_thp` in `mimalloc.h`. The crate has no constants for them.
 const ARENA_EAGER_COMMIT: c_int = 4;
+const ALLOW_HUGE_PAGES: c_int = 43;
 
 #[expect(unsafe_code, reason = "the crate mimalloc has no function that sets an option")]
 unsafe extern "C" {
     /// Sets an option unless its environment variable has set it. Ignores an unknown option.
     safe fn mi_option_set_default(option: c_int, value: c_long);
+    /// Initializes the allocator, unless that has happened.
+    safe fn mi_process_init();
 }
 
 /// The C library calls this function before `main`. Rust's runtime may allocate before the first line of `main`.
@@ -26,4 +29,8 @@ static BEFORE_MAIN: extern "C" fn() = commit_memory_on_demand;
 /// By default, mimalloc commits a whole arena at once, and the kernel backs each touched part with a huge page.
 extern "C" fn commit_memory_on_demand() {
     mi_option_set_default(ARENA_EAGER_COMMIT, 0);
+    // Set before the initialization, the next option would switch off huge pages for the process, and so for all its jobs.
+    // Set afterwards, it only keeps mimalloc from asking for them.
+    mi_process_init();
+    mi_option_set_default(ALLOW_HUGE_PAGES, 0);
 }

@@ -85,6 +85,19 @@ async fn jobs_come_after_the_node_for_the_disk_and_the_oom_killer() {
 }
 
 #[tokio::test]
+async fn node_asks_for_no_huge_pages_and_leaves_them_to_its_jobs() {
+    let cluster = Cluster::of(1).await;
+    let child = start_job(&cluster, "").await;
+    let lines = |process: u32, file: &str, label: &str| -> Vec<String> {
+        let text = fs::read_to_string(format!("/proc/{process}/{file}")).unwrap();
+        text.lines().filter(|line| line.starts_with(label)).map(str::to_owned).collect()
+    };
+    assert_eq!(lines(child, "status", "THP_enabled:"), lines(std::process::id(), "status", "THP_enabled:"));
+    let mappings = lines(cluster.pid(0), "smaps", "VmFlags:");
+    assert!(!mappings.is_empty() && !mappings.iter().any(|flags| flags.contains(" hg")), "{mappings:?}");
+}
+
+#[tokio::test]
 #[ignore = ".ci/long"]
 async fn job_of_many_small_processes_fails_for_lack_of_memory_and_its_node_stays() {
     let Some(machine) = SmallMachine::new() else { return skip("this test needs a cgroup with a limit of memory") };
