@@ -59,6 +59,8 @@ pub(crate) struct MemoryWatch {
     /// One running pod watches for all, so an idle node does nothing.
     turn: tokio::sync::Mutex<()>,
     pub(super) memory_has_fallen: Notify,
+    /// When that last happened. A kill may follow, so every later sample must see all processes of that moment.
+    pub(super) fallen_at: Mutex<Option<Instant>>,
     pub(super) origins: Mutex<ProcessOrigins>,
 }
 
@@ -102,6 +104,7 @@ impl MemoryWatch {
             latest: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
             memory_has_fallen: Notify::new(),
+            fallen_at: Mutex::default(),
             origins: Mutex::default(),
         }
     }
@@ -137,6 +140,7 @@ pub(super) async fn keep_watching(core: &Arc<Core>) -> ! {
         sampled_at_bytes = available_bytes.max(sampled_at_bytes);
         if sampled_at_bytes - available_bytes >= MIN_LARGE_BYTES.max(sampled_at_bytes / 4) {
             sampled_at_bytes = available_bytes;
+            *watch.fallen_at.lock() = Some(Instant::now());
             watch.memory_has_fallen.notify_waiters();
         }
         let pause_ms = (available_bytes / FILL_BYTES_PER_MS).clamp(MIN_PAUSE_MS, MAX_PAUSE_MS);

@@ -77,20 +77,19 @@ impl MemorySamples {
         let mut watching = std::pin::pin!(oom_kills::keep_watching(core));
         let (mut interval, mut recorded_at) = (FIRST_SAMPLE, Instant::now());
         while !(pod.facts.out_of_memory.get().is_some() && pod.activity.seems_hung()) {
-            let fallen_at = tokio::select! {
+            tokio::select! {
                 biased;
                 never = &mut watching => never,
-                // A kill may follow, so this sample must see even the newest process.
-                () = core.cgroups.oom_kills.memory_has_fallen.notified() => Some(Instant::now()),
                 () = tokio::time::sleep(interval) => {
                     interval = (interval * 2).min(Duration::from_secs(1)).max(interval + interval / 8).min(MAX_SAMPLE_INTERVAL);
-                    None
                 }
-            };
+                () = core.cgroups.oom_kills.memory_has_fallen.notified() => {}
+            }
             let with_cpu = recorded_at.elapsed() >= MIN_PERIOD;
             let (core, sampled) = (Arc::clone(core), Arc::clone(pod));
             let sampling = tokio::task::spawn_blocking(move || {
                 let marker = PodMarker { origin: core.origin.clone(), key: sampled.session.key };
+                let fallen_at = *core.cgroups.oom_kills.fallen_at.lock();
                 let members = core.cgroups.oom_kills.origins.lock().find(leader, &marker, fallen_at);
                 let tree = use_of_tree(leader, members, with_cpu);
                 sampled.supervised.samples.add(&core, &sampled, &tree);
