@@ -7,12 +7,12 @@
 //! - Two nodes can meet later, if both began alone or one had left the cluster. Then the one yields that started later.
 //! - A node that has yielded takes the name when an operator forgets its holder. The name with the id still means it.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use flockwork_io::log::info;
 use flockwork_io::store::Loaded;
-use flockwork_io::transport::Transport;
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{Member, NodeInfo, Status};
 use flockwork_protocol::membership::Membership;
@@ -55,8 +55,9 @@ pub(super) struct Naming {
     host: String,
     /// The other members with that name, at the last check that found any.
     last_namesakes: Vec<NodeId>,
-    /// The epoch of the view at the last check.
-    checked_epoch: Option<u64>,
+    /// The epoch of the view at the last check, and whether an operator had forgotten the holder of the name. That reason
+    /// can arrive after the removal, and begins no epoch.
+    checked: Option<(u64, bool)>,
 }
 
 /// How firmly a node holds its name.
@@ -85,7 +86,7 @@ impl Naming {
             (None, _) => (with_id("node", identity.node), Claim::Final),
         };
         let name = NodeName { at_start, replacement: Arc::default(), is_replaced: Arc::default() };
-        Self { name, claim, host: host.unwrap_or_default(), last_namesakes: Vec::new(), checked_epoch: None }
+        Self { name, claim, host: host.unwrap_or_default(), last_namesakes: Vec::new(), checked: None }
     }
 
     pub(super) fn name(&self) -> NodeName {
@@ -96,11 +97,13 @@ impl Naming {
     pub(super) fn poll_new_name(
         &mut self,
         membership: &Membership,
-        transport: &Transport,
+        listens_at: impl Fn(&NodeInfo) -> SocketAddr,
         has_conflict: bool,
     ) -> Option<String> {
-        let epoch = Some(membership.view_epoch());
-        if self.claim == Claim::Final || std::mem::replace(&mut self.checked_epoch, epoch) == epoch && !has_conflict {
+        let is_dismissed = |node: &NodeId| membership.dismissed().contains_key(node);
+        let is_vacated = self.claim == Claim::Yielded && self.last_namesakes.iter().any(is_dismissed);
+        let state = Some((membership.view_epoch(), is_vacated));
+        if self.claim == Claim::Final || std::mem::replace(&mut self.checked, state) == state && !has_conflict {
             return None;
         }
         let me = membership.me();
@@ -109,12 +112,11 @@ impl Naming {
         if !namesakes.is_empty() {
             self.last_namesakes = namesakes.iter().map(|other| other.info.node).collect();
         }
-        let is_elsewhere =
-            |other: &&Member| transport.listens_at(other.info.node, other.info.cluster_addr) != me.cluster_addr;
+        let is_elsewhere = |other: &&Member| listens_at(&other.info) != me.cluster_addr;
         let yields = match self.claim {
             Claim::Provisional => namesakes.iter().any(|other| has_conflict || is_elsewhere(other)),
             Claim::Established => has_conflict && namesakes.iter().any(|other| has_precedence(other, me)),
-            Claim::Yielded if namesakes.is_empty() && self.is_successor(membership) => {
+            Claim::Yielded if is_vacated && namesakes.is_empty() && !self.has_rival(membership) => {
                 info!(
                     name = self.host.as_str(),
                     "the member with the name of this host is forgotten, so this node takes it"
@@ -136,15 +138,10 @@ impl Naming {
         None
     }
 
-    /// Whether an operator has forgotten the holder of the name, and no other live node has yielded it.
-    fn is_successor(&self, membership: &Membership) -> bool {
-        let live = || membership.view().values().filter(|member| member.is_live()).map(|member| &member.info);
-        let is_dismissed = |node: &NodeId| {
-            membership.dismissed().contains_key(node) || live().any(|info| info.dismissed.contains_key(node))
-        };
-        let is_rival =
-            |info: &NodeInfo| info.node != membership.me().node && info.node.is_long_name(&self.host, &info.name);
-        self.last_namesakes.iter().any(is_dismissed) && !live().any(is_rival)
+    /// Whether another live node has yielded the name too.
+    fn has_rival(&self, membership: &Membership) -> bool {
+        let mut live = membership.view().values().filter(|member| member.is_live()).map(|member| &member.info);
+        live.any(|info| info.node != membership.me().node && info.node.is_long_name(&self.host, &info.name))
     }
 }
 
@@ -168,21 +165,58 @@ fn with_id(name: &str, node: NodeId) -> String {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::time::Duration;
 
     use super::*;
     use flockwork_io::store::Identity;
+    use flockwork_model::config::{Config, Profile};
     use flockwork_model::id::Generation;
+    use flockwork_model::member::{AbsentMember, AbsentMembers};
+    use flockwork_model::resources::Resources;
+    use flockwork_model::time::{Moment, Now, Timestamp};
 
-    fn name_at_start(stored: Option<&str>, has_run: bool, host: &str) -> String {
+    const ME: NodeId = NodeId(0x2c94_0fe6);
+
+    fn naming_at_start(stored: Option<&str>, has_run: bool, host: &str) -> Naming {
         let identity = Identity {
-            node: NodeId(0x2c94_0fe6),
+            node: ME,
             name: stored.map(str::to_owned),
             generation: Generation(1),
             last_cluster_addr: has_run.then(|| "127.0.0.1:7071".parse().unwrap()),
         };
         let (records, known_at, blobs, members, damaged) = (vec![], BTreeMap::new(), vec![], vec![], vec![]);
         let loaded = Loaded { identity, records, known_at, blobs, members, damaged, was_running: false };
-        Naming::new(&loaded, false, Some(host)).name().get().to_owned()
+        Naming::new(&loaded, false, Some(host))
+    }
+
+    fn name_at_start(stored: Option<&str>, has_run: bool, host: &str) -> String {
+        naming_at_start(stored, has_run, host).name().get().to_owned()
+    }
+
+    #[test]
+    fn name_returns_if_the_reason_for_a_removal_arrives_after_it() {
+        let mut now = Now { moment: Moment::START, wall: Timestamp(1_700_000_000_000) };
+        let mut naming = naming_at_start(Some("desk-2c940fe6"), true, "desk");
+        let mut poll = |membership: &Membership| naming.poll_new_name(membership, |info| info.cluster_addr, false);
+        let (me, mut witness) = (NodeInfo::sample(ME.0), NodeInfo::sample(2));
+        let holder = NodeInfo { name: "desk".to_owned(), ..NodeInfo::sample(3) };
+        let config = Config { cluster: me.cluster.clone(), ..Config::new(Profile::Local, Resources::default()) };
+        let mut membership = Membership::new(now, &config, me, Vec::new(), 1);
+        membership.handle_node_infos(now, vec![witness.clone()]);
+        let down = vec![AbsentMember { info: holder.clone(), gone_for: Duration::ZERO }];
+        membership.handle_absent_members(now, AbsentMembers { down, forgotten: Vec::new() });
+        assert_eq!(poll(&membership), None);
+
+        let forgotten = vec![(holder.node, holder.generation, holder.incarnation)];
+        membership.handle_absent_members(now, AbsentMembers { down: Vec::new(), forgotten });
+        assert_eq!(poll(&membership), None, "the holder may only have been down for long");
+
+        let epoch = membership.view_epoch();
+        witness.dismissed.insert(holder.node, (holder.generation, holder.incarnation));
+        membership.handle_node_infos(now, vec![witness]);
+        now.moment = now.moment + config.timing.probe_interval;
+        membership.handle_timeout(now);
+        assert_eq!((membership.view_epoch(), poll(&membership)), (epoch, Some("desk".to_owned())));
     }
 
     #[test]

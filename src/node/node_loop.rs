@@ -338,7 +338,8 @@ impl NodeLoop {
 
     fn update_name(&mut self) {
         let IoServices { naming, transport, .. } = &mut self.services;
-        let Some(name) = naming.poll_new_name(self.peer.membership(), transport, self.conflict.is_some()) else {
+        let listens_at = |info: &NodeInfo| transport.listens_at(info.node, info.cluster_addr);
+        let Some(name) = naming.poll_new_name(self.peer.membership(), listens_at, self.conflict.is_some()) else {
             return;
         };
         self.services.store.set_name(name.clone());
