@@ -122,7 +122,7 @@ shorten_stop_timeout() {
 }
 
 update_library() {
-    local library=/usr/lib/x86_64-linux-gnu/libgcc_s.so.1
+    local library=/usr/lib/x86_64-linux-gnu/libm.so.6
     cp $library $library.new
     mv $library.new $library
     needrestart -l -r a 2>&1 | tee printed
