@@ -180,6 +180,5 @@ async fn summary_of_a_long_list_of_jobs_takes_little_memory() {
     })
     .await;
     let growth = cluster.node(0).peak_memory().saturating_sub(before);
-    // The page of packed records and its copies take up to 35 MB, unless they fit into memory that the start has left.
-    assert!(growth < 44_000_000, "{growth}");
+    assert!(growth < 30 << 20, "{growth}");
 }
