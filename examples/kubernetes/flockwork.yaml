@@ -49,7 +49,7 @@ spec:
       terminationGracePeriodSeconds: 330
       containers:
         - name: flockwork
-          image: flockwork:0.9.0
+          image: flockwork:0.10.0
           args: [node]
           env:
             - name: FLOCKWORK_NAME

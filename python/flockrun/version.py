@@ -3,4 +3,4 @@
 It is written out, because the copies in a worker's zip file and in the Snakemake plugin have no metadata.
 """
 
-VERSION = "0.9.0"
+VERSION = "0.10.0"

@@ -11,7 +11,7 @@ from pathlib import Path
 from local_cluster import CommandError, LocalCluster, local_cluster
 
 # What this version has removed on purpose. CHANGELOG.md gives users the step for each.
-REMOVED = {"metric flockwork_clock_skew_max_milliseconds", "metric flockwork_records_repaired_by_reading_total"}
+REMOVED: set[str] = set()
 # These folders are no user manual, or show the options of other programs, with which steps of .ci/long compare.
 OTHER_FOLDERS = ("coming-from", "internals", "upgrade-notes")
 # The other pages name these options of Slurm, Snakemake, uv and other programs.

@@ -11,7 +11,7 @@ use crate::request::{ErrorCode, RequestError};
 use crate::spec::Spec;
 
 /// The feature level of this program.
-pub const FEATURE_LEVEL: u16 = 8;
+pub const FEATURE_LEVEL: u16 = 9;
 
 /// The lowest feature level of a member: that of [`MIN_VERSION`].
 pub const MIN_FEATURE_LEVEL: u16 = 7;
