@@ -125,12 +125,17 @@ class JobInfo:
     def attempts(self) -> list[Attempt]:
         return list(self._answer.get("attempts", []))
 
+    @property
+    def _counted(self) -> Any:
+        """The attempt that stands for the job. It must have one. After a network partition, that may not be the newest."""
+        return next((attempt for attempt in self.attempts if attempt.get("counts")), self.attempts[-1])
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id[:12]} {self.state}>"
 
     def _repr_html_(self) -> str:
         """Shows the job as a table in a notebook."""
-        node = self.attempts[-1]["node_name"] if self.attempts else ""
+        node = self._counted["node_name"] if self.attempts else ""
         rows = {"job": self.id[:12], "name": self.name or "", "state": self.state, "reason": self.reason, "node": node}
         cells = (f"<tr><th>{name}</th><td>{html.escape(value)}</td></tr>" for name, value in rows.items() if value)
         return f"<table>{''.join(cells)}</table>"
@@ -585,10 +590,9 @@ class AsyncClient:
 
     async def _check_one_run(self, job: str, one_run: OneRun) -> None:
         ended = await self.job(job)
-        if ended.state == "succeeded":
+        if ended.state == "succeeded" and ended.attempts:
             # The attempt that has succeeded may have printed nothing.
-            numbers = [attempt["number"] for attempt in ended.attempts if attempt["phase"] == "succeeded"]
-            await self._change_attempt(job, one_run, max([one_run.attempt, *numbers]))
+            await self._change_attempt(job, one_run, ended._counted["number"])
         if one_run.is_mixed:
             raise FlockworkError(
                 f"job {job[:12]} has started again and printed other output, so the lines so far mix its attempts\n"

@@ -505,7 +505,7 @@ class Executor(StandardExecutor):
     def _version_mismatch(self, job: AsyncJob, content: bytes) -> VersionMismatch:
         """Explains the result of a worker that has written its version of Python instead of a journal."""
         version, *_ = pickle.loads(content)
-        node = job.attempts[-1]["node_name"]
+        node = job._counted["node_name"]
         if version == PYTHON_VERSION:
             return VersionMismatch(f"flockrun on node {node} is too old: run `pip install --upgrade flockrun` there")
         place = self._launcher.place_of_python
@@ -531,7 +531,7 @@ class Executor(StandardExecutor):
                 await self._handle_files(job, journal.summary.written_files)
             self._warn_of_globals(journal.ignored_globals)
         # If the worker has outlived a kill, the victim was a subprocess of one of its calls.
-        has_lost_process = journal.summary is not None and job.attempts[-1].get("cause") == "out_of_memory"
+        has_lost_process = journal.summary is not None and job._counted.get("cause") == "out_of_memory"
         missed = await in_thread(lookups.first_missed, journal.lookups, bundle.directory) if journal.lookups else None
         if missed:
             self._launcher.replace_workers_of(job)
@@ -566,7 +566,7 @@ class Executor(StandardExecutor):
         if not self._has_warned_of_files or not all(map(SIDE_FILE.search, files)):
             self._has_warned_of_files = True
             why = "has only a copy of the project" if self._launcher.project else "lacks the directory of this program"
-            node = job.attempts[-1]["node_name"]
+            node = job._counted["node_name"]
             text = f"a call has written {', '.join(files)} on node {node}, which {why}: {fate}"
             warnings.warn(text, RuntimeWarning, stacklevel=1)
 
@@ -676,13 +676,13 @@ async def _failure_of(job: AsyncJob) -> JobFailed:
 
 def _fate_of_files(job: AsyncJob) -> str:
     """Returns what the node says about the files of a job. Their id can be that of an earlier job of the worker."""
-    notes = job._answer["attempts"][-1].get("notes", [])
+    notes = job._counted.get("notes", [])
     return next((note["text"] for note in notes if note["kind"] in FILE_NOTES), "the node does not keep this")
 
 
 def _failure_for_files(job: AsyncJob, files: list[str]) -> JobFailed:
     error = JobFailed(job)
-    node = job.attempts[-1]["node_name"]
+    node = job._counted["node_name"]
     error.args = (
         f"job {job.id[:12]} has an incomplete result: a call has written {', '.join(files)} on node {node}, "
         f"which lacks the directory of this program: {_fate_of_files(job)}\n"
@@ -693,7 +693,7 @@ def _failure_for_files(job: AsyncJob, files: list[str]) -> JobFailed:
 
 def _failure_for_lookup(job: AsyncJob, path: str, call: Call) -> JobFailed:
     error = JobFailed(job)
-    node = f"node {job.attempts[-1]['node_name']}" if job.attempts else "its node"
+    node = f"node {job._counted['node_name']}" if job.attempts else "its node"
     error.args = (
         f"a call of job {job.id[:12]} needs `{path}`, but {node} lacks the directory of this program\n"
         'hint: Executor(project=".") sends the current directory, and Executor(sync=True) also brings back the files '
@@ -705,7 +705,7 @@ def _failure_for_lookup(job: AsyncJob, path: str, call: Call) -> JobFailed:
 
 def _seconds_until_timeout(job: AsyncJob) -> float:
     """Returns for how long the job ran, if it reached its time limit. Otherwise returns infinity."""
-    attempt = job.attempts[-1]
+    attempt = job._counted
     if not (attempt["timed_out"] and attempt["started_at"] and attempt["ended_at"]):
         return math.inf
     start, end = (datetime.fromisoformat(at.rstrip("Z")) for at in (attempt["started_at"], attempt["ended_at"]))

@@ -197,7 +197,7 @@ class Launcher:
 
     def avoid_node_of(self, job: AsyncJob) -> bool:
         """Keeps later jobs off a node that lacks Python or uv. Returns false if this job has found no better one."""
-        node, spec = job.attempts[-1]["node"], job._answer["spec"]
+        node, spec = job._counted["node"], job._answer["spec"]
         if not self._chooses_software or "software" in spec or "key" in self._spec:
             return False
         self._nodes_without_python.add(node)
@@ -238,7 +238,7 @@ class Launcher:
 
     def note_ended(self, job: AsyncJob, spec: SpecArgs) -> None:
         if self._owns_workers and job.attempts and not job._answer.get("reused_from"):
-            self._jobs_with_workers[job.attempts[-1]["node"], spec.get("env", {}).get("FLOCKRUN_PATH")] = job.id
+            self._jobs_with_workers[job._counted["node"], spec.get("env", {}).get("FLOCKRUN_PATH")] = job.id
 
     async def end_workers(self) -> None:
         """Waits until the workers have ended. On a node that is silent, they end after `keep_warm`."""

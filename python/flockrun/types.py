@@ -110,6 +110,7 @@ class Attempt(TypedDict):
     node: str
     node_name: str
     phase: Literal["claimed", "running", "lost", "returned", "failed", "stopped", "succeeded"]
+    counts: bool
     claimed_at: str
     started_at: str | None
     ended_at: str | None

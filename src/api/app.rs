@@ -291,10 +291,21 @@ impl App {
         monotonic_reads::checked(self, prefix, found).await
     }
 
-    /// Reads a job. A stored file counts as unknown: its id is a hash of the content, and others could find out whether a
-    /// certain file is stored.
+    /// Reads a job like [`job`](Self::job), for a client that gets its files.
+    pub(super) async fn job_to_read(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, ApiError> {
+        let found = self.only_job(prefix, self.answer(self.handle().job_to_read(prefix)).await);
+        monotonic_reads::checked(self, prefix, found).await
+    }
+
+    /// Reads a job, whatever the client has seen of it.
     pub(super) async fn job_as_found(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, ApiError> {
-        match self.answer(self.handle().job(prefix)).await {
+        self.only_job(prefix, self.answer(self.handle().job(prefix)).await)
+    }
+
+    /// Passes on the answer about a job. A stored file counts as unknown: its id is a hash of the content, and others could find out whether a
+    /// certain file is stored.
+    fn only_job(&self, prefix: JobIdPrefix, found: Result<JobSnapshot, ApiError>) -> Result<JobSnapshot, ApiError> {
+        match found {
             Ok(answer) if answer.record.is_file() => Err(unknown_job(prefix, &self.handle().snapshot().view).into()),
             Err(error) if error.status == StatusCode::NOT_FOUND && self.seeks_cluster() => Err(error.with_hint(
                 "this answer is incomplete: the node has not reached its cluster; `flockwork status` says why",

@@ -125,6 +125,12 @@ impl ClusterFiles {
         Self { lookups, task_list: self.task_lists_of_people.get(person.clone(), 1), ..self.clone() }
     }
 
+    /// Reads a job whose files another job gets.
+    async fn look_up_source(&self, id: ObjectId) -> Result<JobSnapshot, RequestError> {
+        let _turn = self.lookups.acquire().await;
+        self.handle.job_to_read(JobIdPrefix::from(id)).await
+    }
+
     async fn look_up(&self, id: ObjectId) -> Result<JobSnapshot, RequestError> {
         let _turn = self.lookups.acquire().await;
         self.handle.job(JobIdPrefix::from(id)).await

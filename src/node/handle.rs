@@ -16,10 +16,11 @@ use flockwork_model::activity::NodeActivity;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobRef};
 use flockwork_model::config::Config;
 use flockwork_model::export::records::ExportedJob;
+use flockwork_model::features::all_have_level;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::invite::{Invite, Token};
-use flockwork_model::job::{Update, Version};
+use flockwork_model::job::{ACCEPTED_SUCCESS_LEVEL, Update, Version};
 use flockwork_model::member::{DrainOrder, DrainProgress, PartitionSet};
 use flockwork_model::merge_trace::MergeTrace;
 use flockwork_model::queue::QueueStatus;
@@ -323,6 +324,16 @@ impl Handle {
     /// No job matches, several jobs match, or no node that has the job can be reached.
     pub async fn job(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, RequestError> {
         self.ask_about_job(Request::Job(prefix)).await
+    }
+
+    /// Reads a job like [`job`](Self::job), for a caller that goes on to read its files, or those of its tasks.
+    ///
+    /// # Errors
+    /// As [`job`](Self::job).
+    #[doc(hidden)]
+    pub async fn job_to_read(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, RequestError> {
+        let is_supported = all_have_level(&self.snapshot().view, ACCEPTED_SUCCESS_LEVEL);
+        self.ask_about_job(if is_supported { Request::JobToRead(prefix) } else { Request::Job(prefix) }).await
     }
 
     /// Reads the job as soon as its version differs from `known`, or after `timeout`.

@@ -124,11 +124,15 @@ pub enum Bug {
     AvoidAfterOneFailure,
     /// The first "no such job" of an owner counts as the deletion of the job.
     TrustFirstAbsence,
+    /// An owner with a majority does not store which success it has shown.
+    AcceptNoSuccess,
+    /// A node does not remember whose files it has named to a reader.
+    ForgetReads,
 }
 
 impl Bug {
     /// The bugs that `simulate --sabotage` searches for. Each of the others has a story of its own.
-    pub const SEARCHED: [Self; 43] = [
+    pub const SEARCHED: [Self; 45] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -172,6 +176,8 @@ impl Bug {
         Self::ReturnWithoutProof,
         Self::ServeWithStalledDisk,
         Self::TrustFirstAbsence,
+        Self::AcceptNoSuccess,
+        Self::ForgetReads,
     ];
 }
 

@@ -29,6 +29,11 @@ pub struct AttemptView {
     pub node_name: String,
     /// Phase of the attempt.
     pub phase: Phase,
+    /// True for the attempt that stands for the job: the success whose files and result the job has, else the attempt that
+    /// continues, else the last one. After a network partition, that may not be the newest attempt.
+    #[serde(default)]
+    #[schema(required)]
+    pub counts: bool,
     /// Time at which the node was chosen.
     #[serde(default)]
     #[schema(required, value_type = String, format = DateTime)]

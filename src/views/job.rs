@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::headline::representative_attempt;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{JobState, WaitingFor};
+use flockwork_model::notes::NoteKind;
 use flockwork_model::notes::WordedNote;
 use flockwork_model::placement_notes::PlacementNote;
 use flockwork_model::spec::{Spec, Stdin, TextOrBytes};
@@ -221,12 +221,20 @@ impl JobView {
         self.checkpoint.is_some() || !self.spec.resume.is_empty()
     }
 
-    /// Returns the attempt to show first. Answers do not say which of two rivals leads, so the newer one counts.
+    /// Returns the attempt that the node says [counts](AttemptView::counts).
     pub fn representative_attempt(&self) -> Option<&AttemptView> {
-        let number = |attempt: &&AttemptView| attempt.number;
-        let succeeded = self.attempts.iter().filter(|attempt| attempt.phase == Phase::Succeeded);
-        let current = || self.attempts.iter().filter(|attempt| attempt.phase.is_live()).max_by_key(number);
-        representative_attempt(succeeded, number, current, || self.attempts.iter().max_by_key(number))
+        let counted = self.attempts.iter().find(|attempt| attempt.counts);
+        // A node of 0.9.0 marks no attempt, and takes the oldest success.
+        counted
+            .or_else(|| self.attempts.iter().find(|attempt| attempt.phase == Phase::Succeeded))
+            .or(self.attempts.last())
+    }
+
+    /// Whether files were read that are not the result any more, of this job or of one of its tasks or steps.
+    pub fn has_replaced_result(&self) -> bool {
+        let own = self.attempts.iter().flat_map(|attempt| &attempt.notes);
+        let of_parts = self.notes.iter().flatten().filter_map(|counted| counted.note.as_ref());
+        own.chain(of_parts).any(|note| note.kind == NoteKind::ReplacedResult)
     }
 
     /// Why the [representative attempt](Self::representative_attempt) has ended. Records that were stored up to version 0.4.0 do not say.

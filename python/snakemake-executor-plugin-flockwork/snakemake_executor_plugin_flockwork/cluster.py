@@ -155,7 +155,7 @@ class Cluster:
         job = await self._client.job(job_id)
         if not job.attempts:
             return f"job {job_id[:12]} {job.state}: {job.reason}"
-        attempt = job.attempts[-1]
+        attempt = job._counted
         params = {"attempt": attempt["number"], "last_bytes": ERROR_TAIL_BYTES}
         try:
             response = await self._client._request("GET", f"/v1/jobs/{job_id}/logs", params=params)

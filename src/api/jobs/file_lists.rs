@@ -56,7 +56,7 @@ pub(crate) async fn read_many(State(app): State<App>, mut query: Query) -> Resul
 }
 
 async fn short_list(app: App, job: JobIdPrefix, with_contents: bool) -> Option<FileListView> {
-    let job = app.job(job).await.ok()?.record;
+    let job = app.job_to_read(job).await.ok()?.record;
     if !job.state().is_terminal() || job.is_flow() || Selection::Left.left_on_nodes(&job).is_some() {
         return None;
     }

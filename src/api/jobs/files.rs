@@ -162,7 +162,7 @@ pub(crate) async fn list(
 ) -> Result<Response, ApiError> {
     let selection = Selection::of_any(&mut query)?;
     query.finish()?;
-    let record = app.job(prefix).await?.record;
+    let record = app.job_to_read(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
     let (selected, originals) = find(&app, &record, selection).await?;
     let is_large = selected.contents.needs_shards();
@@ -234,7 +234,7 @@ pub(crate) async fn read(
     let (selection, wants_pack) = (Selection::of_stored(&mut query)?, query.take_flag("pack")?);
     let is_unstored = query.take_flag("unstored")?;
     query.finish()?;
-    let job = app.job(prefix).await?.record;
+    let job = app.job_to_read(prefix).await?.record;
     if is_unstored || selection.left_on_nodes(&job).is_some() && !path.starts_with('/') {
         return send_unstored(&app, &job, path, &headers).await;
     }

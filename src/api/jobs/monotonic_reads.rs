@@ -86,8 +86,7 @@ pub(crate) async fn checked(
 }
 
 async fn check_record(app: &App, record: &Job) -> Result<(), ApiError> {
-    let parent = record.submission.task_of.map(|task| task.array).or(record.submission.flow);
-    let by_parent = parent.and_then(seen_stage).min(Some(JobStage::Ended));
+    let by_parent = record.parent().and_then(seen_stage).min(Some(JobStage::Ended));
     match seen_stage(record.id).max(by_parent) {
         // A sealed record replaces all other copies.
         Some(seen) if seen > JobStage::of(record.state()) && !record.is_final() => {

@@ -415,9 +415,15 @@ fn attempts_of(record: &Job, names: Names<'_>, most: usize) -> (Vec<AttemptView>
         }
     }
     let times = TimeSpent::of_attempts(record);
+    let counted = record.representative_attempt();
     let views = shown.iter().map(|(dot, attempt)| {
         let overlaps = others.remove(dot).unwrap_or_default();
-        attempt_view(attempt, names, overlaps, times.get(dot).copied())
+        let mut view = attempt_view(attempt, names, overlaps, times.get(dot).copied());
+        if counted.is_some_and(|counted| counted.claim == attempt.claim) {
+            view.counts = true;
+            view.notes.extend(record.note_of_replaced_result());
+        }
+        view
     });
     let older = omitted + record.dropped_attempts as usize;
     (views.collect(), (older > 0).then_some(older))
@@ -436,6 +442,7 @@ fn attempt_view(
         node,
         node_name: names.of(node),
         phase: attempt.phase(),
+        counts: false,
         claimed_at: attempt.claim.at,
         started_at: attempt.started_at,
         ended_at: (!attempt.is_live()).then_some(attempt.outcome.at),

@@ -247,6 +247,7 @@ pub(crate) fn fact_of(job: &JobView) -> Fact {
         is_skipped: job.skipped,
         parts,
         is_removed: job.removed,
+        has_replaced_result: job.has_replaced_result(),
         ..Fact::new(job.id, job.state, job.submitted_at)
     }
 }

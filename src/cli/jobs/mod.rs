@@ -272,10 +272,14 @@ fn print_job(
             .collect();
         overlaps.sort();
         let overlaps: Vec<String> = overlaps.into_iter().map(|(_, text)| text).collect();
+        let mut phase = Word::Known(attempt.phase).to_string();
+        if attempt.counts && job.attempts.iter().filter(|other| other.phase == Phase::Succeeded).count() > 1 {
+            phase.push_str(" (counts)");
+        }
         vec![
             attempt.number.to_string(),
             with_other_nodes(&printable(attempt.node_name.as_str()), attempt.ranks.len()),
-            printer.paint(&Word::Known(attempt.phase).to_string(), Tone::of_phase(attempt.phase)),
+            printer.paint(&phase, Tone::of_phase(attempt.phase)),
             span_between(attempt.started_at, until),
             exit_text(attempt),
             overlaps.join(", "),

@@ -6,7 +6,7 @@
 //!   any other new feature calls [`require_level`].
 //! - Stored member lists may have any level. The minimum holds only for nodes that run.
 
-use super::member::{ClusterView, NodeInfo};
+use super::member::{ClusterView, MemberState, NodeInfo};
 use crate::request::{ErrorCode, RequestError};
 use crate::spec::Spec;
 
@@ -63,6 +63,11 @@ pub fn require_level(view: &ClusterView, level: u16, feature: &str) -> Result<()
     Err(RequestError::new(ErrorCode::Unavailable, message).with_hint("upgrade it first"))
 }
 
+/// Whether all members have this `level`. A member that is down counts too, because it may return with its records.
+pub fn all_have_level(view: &ClusterView, level: u16) -> bool {
+    view.values().all(|member| member.state == MemberState::Left || member.info.feature_level >= level)
+}
+
 /// Checks that all live members know the fields that a job sets.
 ///
 /// # Errors
@@ -82,7 +87,7 @@ pub fn required_level(spec: &Spec) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member::{Member, MemberState};
+    use crate::member::Member;
     use crate::resources::Gpus;
     use crate::time::Moment;
 

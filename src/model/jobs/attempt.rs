@@ -240,6 +240,9 @@ pub struct Attempt {
     /// The attempt has started with the files of its checkpoint, so its own directory replaces those of earlier attempts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_whole_directory: bool,
+    /// An owner with a majority has chosen this success. See [`Job::counted_success`](super::job::Job::counted_success).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_accepted: bool,
     /// The owner has a quicker node for the task. The executor returns the attempt if it still fetches its inputs, or is preemptible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_straggler: bool,
@@ -280,6 +283,9 @@ pub struct Attempt {
     /// The program has ended after a checkpoint, perhaps in the middle of a write. See [`file_layers`](crate::file_layers).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub was_interrupted: bool,
+    /// A job or a client has got the files of this success while it was not accepted, and another success was possible.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_read: bool,
     /// The fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
@@ -420,10 +426,12 @@ impl Attempt {
         Round::merge_into(&mut self.round, other.round.as_deref());
         self.has_unstored_files |= other.has_unstored_files;
         self.has_whole_directory |= other.has_whole_directory;
+        self.is_accepted |= other.is_accepted;
         self.is_straggler |= other.is_straggler;
         self.lacked_copies |= other.lacked_copies;
         self.shares_cpus |= other.shares_cpus;
         self.was_interrupted |= other.was_interrupted;
+        self.was_read |= other.was_read;
         keep_greater_bytes(&mut self.cause, &other.cause);
         keep_greater_bytes(&mut self.checkpoint_files, &other.checkpoint_files);
         keep_greater_bytes(&mut self.continues, &other.continues);

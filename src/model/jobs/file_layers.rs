@@ -149,7 +149,7 @@ impl Job {
         std::iter::successors(last, earlier).take(self.attempts.len()).collect()
     }
 
-    fn layers_up_to(&self, newest: Option<&Attempt>, is_last: bool) -> FileLayers {
+    pub(crate) fn layers_up_to(&self, newest: Option<&Attempt>, is_last: bool) -> FileLayers {
         let resumed = self.spec().resumed_work().map(|work| work.files.clone());
         let mut layers = FileLayers { finished: resumed.unwrap_or_default(), leftovers: Vec::new() };
         for (age, attempt) in self.continued_attempts(newest).into_iter().enumerate().rev() {

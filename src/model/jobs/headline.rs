@@ -1,6 +1,6 @@
-//! Chooses the title and the attempt that stand for a job.
+//! Chooses the title that stands for a job.
 //!
-//! Nodes apply these rules to records, and the command line applies them to the answers of nodes.
+//! Nodes apply this rule to records, and the command line applies it to the answers of nodes.
 
 use super::array::COLUMN_PREFIX;
 
@@ -37,15 +37,4 @@ impl TitleParts<'_> {
             format!("{}…", &title[..title.floor_char_boundary(MAX_TITLE_BYTES)])
         }
     }
-}
-
-/// Returns the attempt that describes a job best: the first that succeeded, else the current one, else the last one.
-/// `order` sorts the attempts from old to new.
-pub fn representative_attempt<A, K: Ord>(
-    succeeded: impl Iterator<Item = A>,
-    order: impl FnMut(&A) -> K,
-    current: impl FnOnce() -> Option<A>,
-    last: impl FnOnce() -> Option<A>,
-) -> Option<A> {
-    succeeded.min_by_key(order).or_else(current).or_else(last)
 }

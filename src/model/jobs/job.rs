@@ -6,8 +6,8 @@
 //! - Merging is commutative, associative and idempotent: every field merges by a maximum, a union or a vector clock. So
 //!   equal sets of writes give equal records (Shapiro et al., "A comprehensive study of Convergent and Commutative
 //!   Replicated Data Types", 2011).
-//! - The owner **seals** an ended record when no node can add anything. Only its expiry and its marks `removed` and `collected` can change then. In a merge it
-//!   replaces an unsealed one, and of two sealed ones the higher seal counts.
+//! - The owner **seals** an ended record when no node can add anything. Only its expiry and its marks `removed`, `collected`
+//!   and `has_replaced_part` can change then. In a merge it replaces an unsealed one, and of two sealed ones the higher seal counts.
 //! - The state of the job ([`Job::state`]) depends only on the merged record and on no clock. So equal records give
 //!   equal states on machines whose clocks differ.
 
@@ -23,6 +23,7 @@ mod rounds;
 mod schedules;
 mod services;
 mod status;
+mod successes;
 mod validation;
 
 use std::cmp::{Ordering, Reverse};
@@ -52,6 +53,7 @@ use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 pub use self::changes::{Changes, Update};
 pub use self::reuse::{CacheKey, EqualJob, Reuse};
 pub use self::services::{DROPPED_ATTEMPTS_LEVEL, KEPT_ATTEMPTS, STABLE_TIME};
+pub use self::successes::ACCEPTED_SUCCESS_LEVEL;
 pub use super::state::{JobState, WaitingFor};
 pub use crate::version::Version;
 
@@ -215,6 +217,10 @@ pub struct Job {
     /// The latest planned time of a schedule for which the owner has begun or skipped a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handled_until: Option<Timestamp>,
+    /// For an array or a flow: a task or step has a [replaced result](Self::has_replaced_result). Also a sealed record takes this
+    /// mark in a merge.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_replaced_part: bool,
     /// The hash of the contents of the input files, if their ids do not stand for them. It is a part of the cache key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inputs_hash: Option<Box<CacheKey>>,
@@ -303,6 +309,7 @@ impl Job {
             pauses: 0,
             released_at: None,
             handled_until: None,
+            has_replaced_part: false,
             kept_until: None,
             inputs_hash: None,
             reported: None,
@@ -343,11 +350,12 @@ impl Job {
     /// - Changes: the later one for each value.
     /// - Attempts: the union by write id, without those that either copy has dropped. Two copies of one attempt merge field by field.
     ///
-    /// If a copy is sealed, the result is one of the two copies, with the mark `removed` of either: a sealed copy before an unsealed one, and of
+    /// If a copy is sealed, the result is one of the two copies, with the marks `removed` and `has_replaced_part` of either: a sealed copy before an unsealed one, and of
     /// two sealed ones the one with the higher seal.
     pub fn merge(&mut self, other: &Self) {
         debug_assert_eq!(self.id, other.id, "only copies of one job can be merged");
         self.removed |= other.removed;
+        self.has_replaced_part |= other.has_replaced_part;
         self.merge_fields(other);
         if self.removed {
             self.remove();
@@ -364,8 +372,8 @@ impl Job {
 
     fn merge_fields(&mut self, other: &Self) {
         if self.seal.is_some() || other.seal.is_some() {
-            let removed = self.removed;
-            let candidate = || Self { removed, ..other.clone() };
+            let Self { removed, has_replaced_part, .. } = *self;
+            let candidate = || Self { removed, has_replaced_part, ..other.clone() };
             let replaced = match other.seal.cmp(&self.seal) {
                 Ordering::Less => false,
                 Ordering::Greater => true,

@@ -112,6 +112,11 @@ pub enum Request {
         #[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")]
         jobs: Vec<ObjectId>,
     },
+    /// Set [`Job::has_replaced_part`] in these arrays or flows. The answer is the same as for `Keep`.
+    MarkReplacedPart {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")]
+        jobs: Vec<ObjectId>,
+    },
     /// Mark the files of these jobs as collected. The answer is the same as for `Keep`.
     Collect {
         #[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")]
@@ -157,6 +162,8 @@ pub enum Request {
         /// The new values.
         update: Update,
     },
+    /// Like `Job`, for a caller that goes on to read the files of the job, or those of all its tasks.
+    JobToRead(JobIdPrefix),
     /// Explain why a job runs or does not run. The answer is [`Response::Explanation`].
     Explain(JobIdPrefix),
     /// List the jobs of `partitions`, newest first. The answer is [`Response::Jobs`] or [`Response::EncodedJobs`].
@@ -324,7 +331,10 @@ impl Request {
     pub fn written_ids(&self) -> Vec<ObjectId> {
         match self {
             Self::UseFile { file, .. } => vec![*file],
-            Self::Keep { jobs, .. } | Self::Remove { jobs } | Self::Collect { jobs } => jobs.clone(),
+            Self::Keep { jobs, .. }
+            | Self::Remove { jobs }
+            | Self::Collect { jobs }
+            | Self::MarkReplacedPart { jobs } => jobs.clone(),
             _ => self.new_records().iter().map(|record| record.id).collect(),
         }
     }
@@ -354,6 +364,7 @@ impl Request {
             Self::Keep { jobs, ttl, token } => Self::Keep { jobs: select(jobs, positions), ttl: *ttl, token: *token },
             Self::Remove { jobs } => Self::Remove { jobs: select(jobs, positions) },
             Self::Collect { jobs } => Self::Collect { jobs: select(jobs, positions) },
+            Self::MarkReplacedPart { jobs } => Self::MarkReplacedPart { jobs: select(jobs, positions) },
             _ => self.clone(),
         }
     }
@@ -368,7 +379,9 @@ impl Request {
             | Self::Keep { .. }
             | Self::Remove { .. }
             | Self::Collect { .. }
+            | Self::MarkReplacedPart { .. }
             | Self::Job(_)
+            | Self::JobToRead(_)
             | Self::Cancel { .. }
             | Self::Pause { .. }
             | Self::Schedule { .. }

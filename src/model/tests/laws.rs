@@ -432,6 +432,7 @@ impl Choices {
         attempt.flow = self.maybe(|choose| ObjectId(choose.number().into()));
         attempt.has_unstored_files = self.flag();
         attempt.has_whole_directory = self.flag();
+        attempt.is_accepted = self.flag();
         attempt.is_straggler = self.flag();
         attempt.lacked_copies = self.flag();
         attempt.memory_kill =
@@ -445,6 +446,7 @@ impl Choices {
         attempt.transfer = self.revised(|choose| choose.of(&transfers));
         attempt.unsaved_checkpoint = self.revised(|choose| choose.maybe(Self::text));
         attempt.was_interrupted = self.flag();
+        attempt.was_read = self.flag();
     }
 
     fn fill_job(&mut self, job: &mut Job) {
@@ -464,6 +466,7 @@ impl Choices {
         job.packs = self.list(Self::file);
         job.placement_notes = self.revised(|choose| choose.list(|choose| PlacementNote::new("slow", choose.text())));
         job.removed = self.flag();
+        job.has_replaced_part = self.flag();
         job.collected = self.flag();
         job.task_origins = self.maybe(|choose| Origins { key: CacheKey::of(&choose.flag()), ended_at: choose.time() });
         job.time_order = self.revised(|choose| TimeOrder::of(choose.of(&[&[2, 1][..], &[1, 2], &[1, 1, 1]])).unwrap());
@@ -557,6 +560,7 @@ fn check_laws([a, b, c]: &[Job; 3]) {
         (a_bc.version(), a_bc.state()),
         "equal records have equal versions and states"
     );
+    assert_eq!(ab.has_replaced_part, a.has_replaced_part || b.has_replaced_part, "no seal drops this mark");
     if a != b {
         assert_ne!(a.version(), b.version(), "different records have different versions");
     }

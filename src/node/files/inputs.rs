@@ -146,7 +146,7 @@ impl ClusterFiles {
 
     /// Writes the files that a job, or all tasks of an array, left into `dir`.
     pub(super) async fn write_left(&self, job: ObjectId, dir: &Path, inputs: &JobInputs) -> Result<(), RequestError> {
-        let found = self.look_up(job).await?;
+        let found = self.look_up_source(job).await?;
         if !found.record.state().is_terminal() {
             // The owner has seen the end of the job, but this replica has not.
             return Err(RequestError::new(ErrorCode::Unavailable, format!("a replica of job {job} is out of date")));
@@ -160,7 +160,7 @@ impl ClusterFiles {
             let mut reader = WorkReader::new(&self.handle);
             let mut left = self.left_by_array(&mut reader, &found.record, inputs).await?;
             for array in &source_group(&inputs.source_groups, &job)[1..] {
-                left.extend(self.left_by_array(&mut reader, &self.look_up(*array).await?.record, inputs).await?);
+                left.extend(self.left_by_array(&mut reader, &self.look_up_source(*array).await?.record, inputs).await?);
             }
             reader.check_complete()?;
             (Some(turn), left)
@@ -291,6 +291,10 @@ impl ClusterFiles {
                 let message = format!("array {} repeats some tasks of {earlier}, which has expired", array.id);
                 return Err(RequestError::new(ErrorCode::NotFound, message));
             }
+            // The rows may have the files of other arrays, which a second success can replace too.
+            for other in work.arrays().into_iter().filter(|other| *other != array.id) {
+                self.look_up_source(other).await?;
+            }
             for row in work.rows() {
                 let Some(number) = row.number else { continue };
                 rows.push((row, number, array.id, array.state()));
@@ -310,7 +314,7 @@ impl ClusterFiles {
             }
             let layers = match of_tasks.remove(&run.job) {
                 Some(layers) => layers,
-                None => self.look_up(run.job).await?.record.left_files(),
+                None => self.look_up_source(run.job).await?.record.left_files(),
             };
             left.insert(number, layers);
             has_incomplete_task |= incomplete.contains(&run.job);

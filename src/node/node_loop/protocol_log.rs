@@ -174,6 +174,7 @@ fn subjects_of_request(request: &Request) -> Vec<Subject> {
         Request::Watch { job, .. } => named([job]),
         // For a part of an id, only the response names the job.
         Request::Job(job)
+        | Request::JobToRead(job)
         | Request::Explain(job)
         | Request::Copy(job)
         | Request::Cancel { job, .. }

@@ -45,7 +45,7 @@ pub async fn collect(handle: &Handle, job: &Job) -> Result<(), RequestError> {
 pub(crate) fn collect_input(handle: &Handle, mut source: Arc<Job>) {
     let handle = handle.clone();
     tokio::spawn(async move {
-        while let Some(whole) = source.submission.task_of.map(|task| task.array).or(source.submission.flow) {
+        while let Some(whole) = source.parent() {
             source = handle.job(whole.into()).await?.record;
         }
         // The flow of a step still runs if the reader is a later step. Its results are then still to come.

@@ -69,6 +69,8 @@ pub enum Requester {
     Cache(Option<ObjectId>),
     /// The owner of this failed array or flow. It searches a failed task or step for the hooks.
     Hook(ObjectId),
+    /// The owner of this task or step. It tells the array or the flow that the result was replaced.
+    ReplacedPart(ObjectId),
 }
 
 /// How long a busy node may take to search equal jobs. A repeated call goes to several nodes, so an early one would
@@ -118,11 +120,14 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
     };
     let replicas = |empty| (Part::Partitions(placement.all().collect()), GATHER_TIMEOUT, Some(empty));
     match request {
-        Request::Submit { .. } | Request::Keep { .. } | Request::Remove { .. } | Request::Collect { .. } => {
-            owners(SUBMIT_TIMEOUT)
-        }
+        Request::Submit { .. }
+        | Request::Keep { .. }
+        | Request::Remove { .. }
+        | Request::Collect { .. }
+        | Request::MarkReplacedPart { .. } => owners(SUBMIT_TIMEOUT),
         Request::StoreFile { .. } | Request::UseFile { .. } => owners(FILE_TIMEOUT),
         Request::Job(job)
+        | Request::JobToRead(job)
         | Request::Cancel { job, .. }
         | Request::Pause { job, .. }
         | Request::Schedule { job, .. }
@@ -182,7 +187,7 @@ impl OpenRequest {
     fn extended_until(&self, now: Moment, routing: Routing<'_>) -> Option<Moment> {
         let extension = self.extension.as_ref()?;
         // A retry, a flow and a job with `after` also read jobs, and those answers wait for the same disks.
-        let read = if let Request::Job(job) = &self.request {
+        let read = if let Request::Job(job) | Request::JobToRead(job) = &self.request {
             Some(job.low)
         } else if let Request::List { filter, .. } = &self.request {
             filter.array
@@ -509,11 +514,13 @@ impl ClientRequests {
             | Request::UseFile { .. }
             | Request::Keep { .. }
             | Request::Remove { .. }
-            | Request::Collect { .. } => self.acknowledge_timeout,
+            | Request::Collect { .. }
+            | Request::MarkReplacedPart { .. } => self.acknowledge_timeout,
             Request::EqualJobs { .. } => EQUAL_JOBS_PATIENCE,
             // The answer can be large.
             Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => self.resend_after,
             Request::Job(_)
+            | Request::JobToRead(_)
             | Request::Drain(_)
             | Request::Watch { .. }
             | Request::Cancel { .. }

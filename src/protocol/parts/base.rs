@@ -19,6 +19,7 @@ use crate::counters::PeerCounters;
 use crate::parts::agenda::{Action, Agenda, MAX_WORK_PER_STEP};
 use crate::parts::cluster::Cluster;
 use crate::parts::replica::Replica;
+use crate::parts::successes::{Successes, is_missed_by_a_member};
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::pods::Pods;
 use crate::sabotage::Bug;
@@ -34,6 +35,7 @@ pub(crate) struct Base {
     pub(crate) replica: Replica,
     pub(crate) dispatcher: Dispatcher,
     pub(crate) client_requests: ClientRequests,
+    pub(crate) successes: Successes,
     pub(crate) rng: StdRng,
     pub(crate) counters: PeerCounters,
 }
@@ -108,18 +110,29 @@ impl Base {
         !self.agenda.quarantine().holds(job)
     }
 
-    /// Reconciles the jobs of a partition that are open or owe hooks, because this node has begun or stopped deciding.
+    /// Reconciles the jobs of a partition that are open, owe hooks or may need a flag, because this node has begun or stopped deciding.
     pub(crate) fn reconcile_partition(&mut self, partition: Partition) {
         let with_hooks = !self.cluster.has_bug(Bug::ForgetHooksAtTakeover);
         let jobs = self.replica.records().in_partition(partition);
-        let open = jobs.filter(|(_, held)| !held.state().is_terminal() || with_hooks && held.summary.owes_hooks());
-        self.agenda.reconsider_all(open.map(|(job, _)| job));
+        let open = jobs.filter(|(_, held)| {
+            !held.state().is_terminal() || with_hooks && held.summary.owes_hooks() || is_missed_by_a_member(self, held)
+        });
+        let open: Vec<ObjectId> = open.map(|(job, _)| job).collect();
+        self.agenda.reconsider_all(open);
     }
 
     pub(crate) fn reconcile_open_jobs(&mut self, concerned: Concerned) {
         let has_run = |job: &ObjectId| self.replica.records().get(*job).is_some_and(|held| held.summary.has_attempts());
         let is_concerned = |job: &ObjectId| concerned == Concerned::AllJobs || has_run(job);
         self.agenda.reconsider_all(self.replica.records().open().iter().copied().filter(is_concerned));
+    }
+
+    /// Reconciles the successes that a member which is down may not know.
+    pub(crate) fn reconcile_recent_successes(&mut self) {
+        let records = self.replica.records();
+        let is_missed = |job: &ObjectId| records.get(*job).is_some_and(|held| is_missed_by_a_member(self, &held));
+        let missed: Vec<ObjectId> = records.to_seal().iter().copied().filter(is_missed).collect();
+        self.agenda.reconsider_all(missed);
     }
 
     /// Lets the owner look at all jobs with a token again, if a further token was revoked.

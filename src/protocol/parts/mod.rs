@@ -10,5 +10,6 @@ pub(crate) mod repair;
 pub(crate) mod replica;
 pub(crate) mod retention;
 pub(crate) mod runner;
+pub(crate) mod successes;
 #[cfg(test)]
 mod testing;

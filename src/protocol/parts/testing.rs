@@ -98,6 +98,7 @@ pub(super) fn base_with(others: &[NodeId]) -> Base {
     submit(&mut replica, &cluster);
     commit(&mut replica, &cluster);
     Base {
+        successes: Default::default(),
         agenda: Agenda::new(replica.records()),
         cluster,
         replica,

@@ -56,7 +56,6 @@ use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{Message, Probe};
 
 use crate::client_requests::{ClientRequests, RequestId, Requester};
-use crate::counters::PeerCounters;
 use crate::effect::{BlobFetchResult, PodEvent};
 use crate::parts::agenda::Agenda;
 use crate::parts::base::Base;
@@ -131,8 +130,8 @@ impl Peer {
         let owner = Owner::default();
         let clients = Clients::new(me);
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
-        let base =
-            Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
+        let (successes, counters) = Default::default();
+        let base = Base { agenda, cluster, replica, dispatcher, client_requests, successes, rng, counters };
         Self { base, retention, repair, runner, owner, clients, verdict, next_routine, has_logs: false }
     }
 

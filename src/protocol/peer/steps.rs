@@ -20,6 +20,7 @@ use crate::parts::cluster::own_info::Workload;
 use crate::parts::owner::claims::claim_job;
 use crate::parts::owner::losses::pause_if_expired;
 use crate::parts::replica::ReplicaEvent;
+use crate::parts::successes;
 use crate::placement::dispatcher::{Action as Placed, Dispatcher};
 use crate::sabotage::Bug;
 use crate::storage_queue::Outgoing;
@@ -83,6 +84,7 @@ impl Peer {
             self.repair.compare_with_random_member(&mut self.base, now);
             self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
             self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
+            self.base.successes.forget_sealed(self.base.replica.records());
             let submit_limit = self.clients.longest_ttl(&self.base);
             self.retention.review(&mut self.base, self.owner.flows(), submit_limit, now);
             self.base.replica.evict_idle(self.base.cluster.census().slots().all as usize);
@@ -114,6 +116,7 @@ impl Peer {
         if let Some(concerned) = self.base.cluster.update_absences(now) {
             progress = true;
             self.base.reconcile_open_jobs(concerned);
+            self.base.reconcile_recent_successes();
         }
         progress |= self.repair.carry_out_comparisons(&mut self.base, now);
         progress |= self.exchange_requests(now);
@@ -168,6 +171,7 @@ impl Peer {
                 Requester::Dependency(job) => self.owner.handle_dependency(&mut self.base, now, job, &response),
                 Requester::Cache(input) => self.owner.handle_cache_answer(&mut self.base, now, input, &response),
                 Requester::Hook(job) => self.owner.handle_hook_answer(&mut self.base, now, job, response),
+                Requester::ReplacedPart(job) => successes::handle_answer(&mut self.base, now, job, &response),
                 Requester::Flow(flow, question) => {
                     self.owner.handle_flow_answer(&mut self.base, now, flow, question, &response);
                 }
@@ -183,6 +187,7 @@ impl Peer {
             self.runner.reconcile_own_attempts(&mut self.base, now, job);
             self.hand_out(now);
             self.owner.reconcile(&mut self.base, self.runner.pods(), now, job);
+            successes::review(&mut self.base, now, job);
             self.hand_out(now);
             self.repair.drop_if_confirmed(&mut self.base, self.runner.pods(), now, job);
         }
@@ -286,6 +291,7 @@ impl Peer {
         match event {
             ReplicaEvent::Changed { before, after } => {
                 self.base.agenda.reconsider(after.id);
+                successes::handle_change(&mut self.base, now, before.as_deref(), &after);
                 self.owner.handle_task_change(&mut self.base, &after);
                 self.retention.note_new_files(&self.base, now, before.as_deref(), &after);
                 let records = self.base.replica.records();

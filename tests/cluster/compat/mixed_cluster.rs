@@ -9,6 +9,7 @@ use tempfile::TempDir;
 use super::upgrades::{PREVIOUS, installed_copy, program_of, versions};
 use crate::cluster::{Cluster, JOB_TIMEOUT, text};
 use crate::eventually;
+use crate::faults::two_successes::{self, CutFlow};
 use crate::files::Desk;
 use crate::files::space::wait_for_pieces;
 use crate::skip::skip;
@@ -60,6 +61,27 @@ async fn jobs_are_kept_and_removed_together_with_the_previous_release() {
         shell(&cluster, via, &format!("flockwork rm {id}")).await;
         assert!(cluster.flockwork(&[owner], &["fetch", &id]).await.err.contains("removed"));
         wait_for_pieces(&cluster, 0).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn both_versions_give_the_oldest_success_while_a_member_has_the_previous_release() {
+    let mut cluster = Cluster::of_program(3, program_of(PREVIOUS).as_os_str(), two_successes::SETTINGS).await;
+    let old = 2;
+    for node in 0..old {
+        cluster.leave(node).await;
+        cluster.use_program(node, None);
+        cluster.restart(&[node]).await;
+    }
+    cluster.agree().await;
+    let desk = Desk::at(&cluster);
+    let cut = CutFlow::start(&cluster, &desk, json!({"node": "node-0"})).await;
+    let split = cut.heal(&cluster).await;
+    assert_eq!(two_successes::attempts(&split), json!([[1, "succeeded", true], [2, "succeeded", false]]));
+    for via in [NEW, old] {
+        let file = shell(&cluster, via, &format!("flockwork fetch {} > /dev/null; cat split", cut.split)).await;
+        assert!(file.starts_with(&text(&split["attempts"][0]["node_name"])), "{file}");
     }
 }
 

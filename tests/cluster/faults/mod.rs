@@ -15,4 +15,5 @@ mod retried_results;
 mod signals;
 mod slow_disks;
 mod thousand_jobs;
+pub mod two_successes;
 mod vanished_nodes;

@@ -394,7 +394,9 @@ impl State {
     /// Answers a request that does not wait. With `to`, that node is asked.
     fn answer(&mut self, request: Request, to: Option<NodeId>) -> Result<Response, RequestError> {
         match request {
-            Request::Job(job) => self.refuse.clone().map_or_else(|| self.find(job), Err).map(Response::Job),
+            Request::Job(job) | Request::JobToRead(job) => {
+                self.refuse.clone().map_or_else(|| self.find(job), Err).map(Response::Job)
+            }
             Request::Cancel { job, reason } => self.cancel(job, reason).map(Response::Job),
             Request::Pause { job, is_paused } => {
                 let id = self.find(job)?.record.id;
@@ -447,6 +449,7 @@ impl State {
             | Request::Keep { .. }
             | Request::Remove { .. }
             | Request::Collect { .. }
+            | Request::MarkReplacedPart { .. }
             | Request::Watch { .. }
             | Request::Events { .. }
             | Request::EqualJobs { .. } => {

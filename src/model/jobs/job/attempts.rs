@@ -69,6 +69,7 @@ impl Job {
             flow: None,
             has_unstored_files: false,
             has_whole_directory: false,
+            is_accepted: false,
             is_straggler: false,
             lacked_copies: false,
             memory_kill: None,
@@ -80,6 +81,7 @@ impl Job {
             transfer: None,
             unsaved_checkpoint: None,
             was_interrupted: false,
+            was_read: false,
             unknown: UnknownFields::default(),
         };
         self.attempts.insert(dot, Box::new(attempt));

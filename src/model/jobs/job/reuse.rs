@@ -117,18 +117,19 @@ impl Job {
 
     /// Returns the attempt that equal jobs may reuse. `key` is that of the job, and `holder` a node that has its blobs.
     pub fn offer_for_reuse(&self, key: CacheKey, holder: NodeId) -> Option<EqualJob> {
-        let shown = self.representative_attempt().filter(|_| self.is_reusable())?;
-        let (claim, _) = self.attempts.iter().find(|(_, attempt)| attempt.claim == shown.claim)?;
+        let (claim, shown) = self.counted_success().filter(|_| self.is_reusable())?;
         let own = (self.id, self.submission.task_of);
-        let (origin, origin_task) = self.reuse_of(*claim).map_or(own, |reuse| (reuse.origin, reuse.origin_task));
-        let mut attempt = Attempt { result: self.result().map(|(_, result)| result), ..shown.clone() };
+        let (origin, origin_task) = self.reuse_of(claim).map_or(own, |reuse| (reuse.origin, reuse.origin_task));
+        let result = self.result().map(|(_, result)| result);
+        // The flags are about the rivals in this job.
+        let mut attempt = Attempt { result, is_accepted: false, was_read: false, ..shown.clone() };
         attempt.claim.queue_fence = None;
         if shown.continues.is_some() {
             let earlier = self.file_layers_up_to(self.continued_attempts(Some(shown)).get(1).copied());
             attempt.continues = None;
             attempt.reused_files = earlier;
         }
-        let reuse = Reuse { claim: *claim, origin, origin_task, source: self.id, holder };
+        let reuse = Reuse { claim, origin, origin_task, source: self.id, holder };
         Some(EqualJob { key, reuse, attempt })
     }
 

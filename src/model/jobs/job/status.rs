@@ -6,7 +6,6 @@ use crdts::CmRDT;
 
 use super::{Job, JobState, StopKind};
 use crate::attempt::{Attempt, Overlap, Phase};
-use crate::headline::representative_attempt;
 use crate::id::{Actor, Clock, Dot, NodeId};
 use crate::kind::Kind;
 use crate::report::ResultRef;
@@ -63,22 +62,24 @@ impl Job {
         faults.into_iter().filter(|(_, faults)| *faults >= 2).map(|(node, _)| node).collect()
     }
 
-    /// The attempt that describes the state of the job best: the one that succeeded, else the current one, else the
-    /// last one.
+    /// The attempt that describes the state of the job best: the [success that counts](Self::counted_success), else the
+    /// current attempt, else the last one.
     pub fn representative_attempt(&self) -> Option<&Attempt> {
-        let succeeded = self.attempts.values().map(|a| &**a).filter(|a| a.outcome.phase == Phase::Succeeded);
-        let current = || self.current_attempt().map(|(_, attempt)| attempt);
-        representative_attempt(succeeded, |attempt| attempt.fence(), current, || self.last_attempt())
+        let chosen = self.counted_success().or_else(|| self.current_attempt());
+        chosen.map(|(_, attempt)| attempt).or_else(|| self.last_attempt())
     }
 
     /// The result of the job, and the attempt that returned it.
     ///
-    /// - If the job succeeded: the result of the successful attempt. If that attempt returned none, the last result
-    ///   before it.
+    /// - If the job succeeded: the result of the success that counts. If that attempt returned none, the last result
+    ///   before it, but never that of another success.
     /// - Otherwise: the last result of any attempt.
     pub fn result(&self) -> Option<(&Attempt, ResultRef)> {
         let shown = self.representative_attempt()?;
-        let counts = |attempt: &Attempt| shown.outcome.phase != Phase::Succeeded || attempt.fence() <= shown.fence();
+        let counts = |attempt: &Attempt| match attempt.outcome.phase == Phase::Succeeded {
+            true => attempt.claim == shown.claim,
+            false => shown.outcome.phase != Phase::Succeeded || attempt.fence() <= shown.fence(),
+        };
         let results = self.attempts.iter().filter(|(_, attempt)| counts(attempt));
         let results = results.filter_map(|(dot, attempt)| Some((*dot, &**attempt, attempt.result?)));
         let last = results.max_by_key(|(dot, attempt, _)| (attempt.fence() == shown.fence(), attempt.fence(), *dot));

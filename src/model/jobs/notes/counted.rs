@@ -102,6 +102,17 @@ impl Notes {
 impl Job {
     /// The notes on the success of this job, or on the successes of its tasks or steps.
     pub fn notes(&self) -> Vec<CountedNote> {
+        let mut notes = self.stored_notes();
+        // The count of an array or a flow has the note already if the result was replaced before that count.
+        if let Some(note) = self.note_of_replaced_result()
+            && notes.iter().all(|counted| counted.note.kind != note.kind)
+        {
+            notes.extend(CountedNote::of_job(&[note], &self.shown_id(), self.spec().name.as_deref()));
+        }
+        notes
+    }
+
+    fn stored_notes(&self) -> Vec<CountedNote> {
         // An owner of 0.8.0 writes only the texts.
         let revision = self.counted_notes.as_ref().map(|notes| notes.revision);
         if let Some(texts) = self.note_texts.as_ref().filter(|texts| Some(texts.revision) > revision) {

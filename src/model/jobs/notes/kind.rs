@@ -53,6 +53,8 @@ pub enum NoteKind {
     StaleFiles,
     /// Files of one rank have replaced those of another.
     ReplacedFiles,
+    /// The job, or one of its tasks or steps, has succeeded twice, and the files of the success that does not count were read.
+    ReplacedResult,
 
     /// The node lacks the directory of the submit, so the job ran in an empty one.
     MissingDirectory,
@@ -128,7 +130,8 @@ impl NoteKind {
             | Self::FilesAmongData
             | Self::FilesAbove
             | Self::StaleFiles
-            | Self::ReplacedFiles => Meaning::Loss,
+            | Self::ReplacedFiles
+            | Self::ReplacedResult => Meaning::Loss,
             Self::MissingDirectory
             | Self::KilledProcesses
             | Self::NoMatch

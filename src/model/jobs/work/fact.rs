@@ -34,6 +34,8 @@ pub struct Fact {
     /// That attempt has reached its time limit.
     pub has_timed_out: bool,
     pub is_removed: bool,
+    /// See [`Job::has_replaced_result`].
+    pub has_replaced_result: bool,
     /// The job has saved a checkpoint, or has begun with one.
     pub has_checkpoint: bool,
     /// The hour after which the job expires, counted from 1970, if that is known.
@@ -79,6 +81,7 @@ impl Fact {
             node: None,
             has_timed_out: false,
             is_removed: false,
+            has_replaced_result: false,
             has_checkpoint: false,
             last_hour: None,
             retention: Duration::ZERO,
@@ -112,6 +115,7 @@ impl Fact {
             node: job.representative_attempt().map(|attempt| attempt.node_of_outcome()),
             has_timed_out: job.representative_attempt().is_some_and(|it| it.outcome.exit == Some(Exit::TimedOut)),
             is_removed: job.is_removed(),
+            has_replaced_result: job.has_replaced_result(),
             has_checkpoint: job.checkpoint().is_some() || spec.resumed_work().is_some(),
             last_hour: job.last_hour(retention),
             retention: job.retention(retention.unwrap_or_default()),

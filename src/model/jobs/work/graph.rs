@@ -4,6 +4,7 @@
 //! waits, because a retry drops the dependencies that have ended. A retried flow ends as a first run with the same outcomes would:
 //!
 //! - A step runs again if it lacks a success, or if a step before it runs again or has done so since.
+//! - A step also runs again if a second success has replaced files that were read. The steps after it then read the same files.
 //! - A step stays as it is if it waits for an outcome that no longer can come.
 //! - A job that waits for a whole flow runs again only when that flow has succeeded, with its retries.
 //! - Two flows that only share an earlier job are retried apart.
@@ -245,7 +246,8 @@ impl Graph {
 
     /// `chosen` has the first runs of the earlier steps that run again.
     fn runs_again(&self, step: &Step, chosen: &BTreeSet<ObjectId>) -> bool {
-        let mut is_due = step.state != JobState::Succeeded;
+        let is_replaced = step.results.iter().any(|run| run.fact.has_replaced_result);
+        let mut is_due = step.state != JobState::Succeeded || is_replaced;
         for (&job, &condition) in &step.first().after {
             let can_hold = if chosen.contains(&self.first_run(job)) {
                 is_due = true;

@@ -67,7 +67,9 @@ impl ClientRequests {
         let Some(open) = self.open.get_mut(&requester) else { return false };
         let decides_for_good = match requester {
             Requester::Dependency(_) | Requester::Flow(..) | Requester::Hook(_) => true,
-            Requester::Client(_) | Requester::Cache(_) | Requester::EventFollower(_) => false,
+            Requester::Client(_) | Requester::Cache(_) | Requester::EventFollower(_) | Requester::ReplacedPart(_) => {
+                false
+            }
         };
         if !decides_for_good {
             let has_time = |until: Moment| now < until && until + self.resend_after < open.deadline;
@@ -122,7 +124,11 @@ fn named_job(request: &Request) -> Option<JobIdPrefix> {
     if let Request::Watch { job, .. } = request {
         return Some((*job).into());
     }
-    if let Request::Job(job) | Request::Cancel { job, .. } = request { Some(*job) } else { None }
+    if let Request::Job(job) | Request::JobToRead(job) | Request::Cancel { job, .. } = request {
+        Some(*job)
+    } else {
+        None
+    }
 }
 
 /// A sealed copy is as good as the owner's, who may have let the job expire by a clock that is ahead.

@@ -40,6 +40,7 @@ use crate::parts::agenda::Action;
 use crate::parts::base::Base;
 use crate::parts::owner::Owner;
 use crate::parts::owner::cached_jobs::equal_jobs;
+use crate::parts::successes;
 use crate::pending_submits::PendingSubmits;
 use crate::pods::Pods;
 use crate::records::Held;
@@ -152,7 +153,15 @@ impl Clients {
                 let written = jobs.into_iter().map(|job| mark_collected(base, now, job)).collect();
                 return self.await_copies(base, now, caller, written);
             }
+            Request::MarkReplacedPart { jobs } => {
+                let written = jobs.into_iter().map(|job| successes::mark_replaced_part(base, now, job)).collect();
+                return self.await_copies(base, now, caller, written);
+            }
             Request::Job(prefix) => find(base, prefix).map(|job| job_answer(base, now, job)),
+            Request::JobToRead(prefix) => find(base, prefix).map(|job| {
+                successes::handle_read(base, now, job);
+                job_answer(base, now, job)
+            }),
             request @ Request::Watch { job, known, patience } => {
                 let found = find(base, JobIdPrefix::from(job));
                 let is_known = found.is_ok() && base.replica.records().get(job).map(|held| held.version) == known;
@@ -255,6 +264,7 @@ fn weight_if_heavy(base: &Base, request: &Request) -> Option<usize> {
     let job = match request {
         Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => return Some(MAX_WEIGHT_PER_STEP),
         Request::Job(job)
+        | Request::JobToRead(job)
         | Request::Cancel { job, .. }
         | Request::Pause { job, .. }
         | Request::Schedule { job, .. }
@@ -269,6 +279,7 @@ fn weight_if_heavy(base: &Base, request: &Request) -> Option<usize> {
         | Request::Keep { .. }
         | Request::Remove { .. }
         | Request::Collect { .. }
+        | Request::MarkReplacedPart { .. }
         | Request::Events { .. }
         | Request::Drain(_) => {
             return None;

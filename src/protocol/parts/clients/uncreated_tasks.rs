@@ -77,7 +77,7 @@ impl Clients {
 /// Returns the task that a request names, if this node owns its array and has no record with its number.
 pub(super) fn task_without_record(base: &Base, request: &Request) -> Option<TaskOf> {
     let prefix = match request {
-        Request::Job(job) | Request::Cancel { job, .. } | Request::Explain(job) => *job,
+        Request::Job(job) | Request::JobToRead(job) | Request::Cancel { job, .. } | Request::Explain(job) => *job,
         Request::Watch { job, .. } => JobIdPrefix::from(*job),
         Request::Pause { .. }
         | Request::Schedule { .. }
@@ -88,6 +88,7 @@ pub(super) fn task_without_record(base: &Base, request: &Request) -> Option<Task
         | Request::Keep { .. }
         | Request::Remove { .. }
         | Request::Collect { .. }
+        | Request::MarkReplacedPart { .. }
         | Request::List { .. }
         | Request::Queues { .. }
         | Request::Drain(_)

@@ -3,9 +3,10 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use flockwork_model::features::all_have_level;
 use flockwork_model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::{DROPPED_ATTEMPTS_LEVEL, Job, KEPT_ATTEMPTS};
-use flockwork_model::member::{Member, MemberState, NodeInfo};
+use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::node_of_alias;
 use flockwork_model::round::Rank;
 use flockwork_model::spec::OnPartition;
@@ -153,10 +154,7 @@ pub(super) fn write_claim(
 
 /// Returns how many attempts the record of a job with `restart` keeps.
 fn attempts_to_keep(base: &Base) -> u32 {
-    // A member that is down counts too, because it may return with its copy.
-    let is_older =
-        |member: &Member| member.state != MemberState::Left && member.info.feature_level < DROPPED_ATTEMPTS_LEVEL;
-    if base.cluster.view().values().any(is_older) {
+    if !all_have_level(base.cluster.view(), DROPPED_ATTEMPTS_LEVEL) {
         // An older node would not drop them, so the copies would never become equal.
         u32::MAX
     } else if base.cluster.absences().has_majority() {

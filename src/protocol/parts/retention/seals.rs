@@ -49,6 +49,7 @@ use super::freeing::release_files_of_expired;
 use crate::arrays::have_expired;
 use crate::membership::wall_time;
 use crate::parts::base::Base;
+use crate::parts::successes::report_replaced_result;
 use crate::records::Held;
 use crate::sabotage::Bug;
 
@@ -136,6 +137,9 @@ impl Retention {
     fn seal(&mut self, base: &mut Base, now: Now, job: ObjectId) {
         self.agreement.forget(job);
         let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return };
+        if !report_replaced_result(base, now, &record) {
+            return;
+        }
         let keep = record.retention(base.cluster.config().retention);
         let keep_also = if absent_node_may_hold(base, now, job) {
             base.cluster.config().cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
