@@ -306,6 +306,8 @@ impl World {
             self.judge_record(&record);
             self.judge_saved_work(&record);
             self.judge_results(&record);
+            self.judge_shown_success(&record);
+            self.judge_read_successes(&record);
             self.judge_reports(&record);
             self.judge_exits(&record);
             self.judge_array(&record);

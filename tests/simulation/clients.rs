@@ -348,6 +348,7 @@ impl World {
             }
             _ => self.note(node, || "answers a client".to_owned()),
         }
+        self.note_read_successes(id, &response);
         self.clients.answers.insert(id, response);
     }
 
@@ -422,6 +423,7 @@ impl World {
         if is_cancel && !state.is_terminal() {
             self.check("a cancel sets a stop request", answer.record.stop.is_some(), || short(job.0));
         }
+        self.note_shown_success(answer);
         if answer.by_owner {
             self.check_shown_checkpoint(node, &answer.record);
         }

@@ -1,5 +1,7 @@
 //! Creates random flows, and checks that flows and their steps agree.
 
+use std::collections::BTreeMap;
+
 use flockwork_model::array::Array;
 use flockwork_model::dependency::Dependency;
 use flockwork_model::flow::Step;
@@ -12,18 +14,23 @@ use crate::pods::work;
 use crate::world::World;
 
 impl World {
-    /// Returns a flow of two to five steps of at most `max_ms` milliseconds, some of which fail.
+    /// Returns a flow of two to five steps of at most `max_ms` milliseconds, some of which fail. A step reads the
+    /// files of the steps whose successes it needs.
     pub fn random_flow(&mut self, max_ms: u64) -> Spec {
         let mut steps = Vec::new();
         for position in 0..self.rng.number(2..6) {
             let mut spec = work(self.rng.number(10..max_ms), u32::from(self.rng.chance(15.0)));
             spec.array = self.rng.chance(10.0).then(|| Box::new(Array::of_range("1-3")));
-            let mut after = Vec::new();
+            spec.files_out = vec!["out".to_owned()];
+            let (mut after, mut files_from) = (Vec::new(), BTreeMap::new());
             for earlier in 0..position {
                 let condition = self.rng.pick(&["ok", "ok", "any", "failed"]).filter(|_| self.rng.chance(50.0));
                 after.extend(condition.map(|condition| format!("{earlier}:{condition}")));
+                if condition == Some("ok") {
+                    files_from.insert(format!("in-{earlier}"), earlier.to_string());
+                }
             }
-            steps.push(Step { name: position.to_string(), spec, after, ..Step::default() });
+            steps.push(Step { name: position.to_string(), spec, after, files_from, ..Step::default() });
         }
         Spec { steps, ..Spec::default() }
     }

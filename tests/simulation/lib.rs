@@ -28,6 +28,7 @@ pub mod processors;
 pub mod queues;
 pub mod relays;
 pub mod restarts;
+pub mod results;
 pub mod rounds;
 pub mod running_work;
 #[cfg(feature = "sabotage")]

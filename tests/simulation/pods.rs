@@ -31,6 +31,7 @@ use flockwork_model::timeouts::LEASE_TIMEOUT;
 use flockwork_protocol::effect::{OutputTails, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
 
 use crate::network::short;
+use crate::results::files_of_attempt;
 use crate::rounds::RankRun;
 use crate::world::{SimEvent, World};
 
@@ -388,6 +389,7 @@ impl World {
         }
         let event = PodEvent::Started { key, at: self.local_wall(node) };
         self.send_pod_events(node, process, vec![event]);
+        self.ask_for_sources(node, run);
         self.meet_quirks(node, process, run);
         if takes > MAX_POD_TIME_IN_SEQUENCE {
             self.continue_sequence(node, process, run);
@@ -420,9 +422,11 @@ impl World {
         let is_follower = self.ledger.runs[run].rank.as_ref().is_some_and(|rank| rank.number > 0);
         let result =
             (end == PodEnd::Exited(Exit::Code(0)) && !is_follower).then(|| Blob::new(format!("{claim} is done")));
+        let leaves_files = result.is_some() && self.ledger.spec_of(job).is_some_and(|spec| !spec.files_out.is_empty());
+        let own_files = leaves_files.then(|| files_of_attempt(claim));
         let left = PodArtifacts {
             result,
-            files: self.ledger.left_files.get(&job).copied(),
+            files: self.ledger.left_files.get(&job).copied().or(own_files),
             usage: self.usage_at_kill(run),
             tails: OutputTails { stdout: Some((0, output)), ..OutputTails::default() },
             ..PodArtifacts::default()

@@ -45,7 +45,7 @@ impl World {
     }
 
     /// Whether the node runs, and exchanges packets without loss with more than half of the full-time machines.
-    fn reaches_majority(&self, node: usize) -> bool {
+    pub(crate) fn reaches_majority(&self, node: usize) -> bool {
         let runs = |at: usize| self.process(at).is_some_and(|process| !process.paused);
         // A machine that left while it was out of reach still counts.
         let still_counts = |at: usize| {

@@ -19,6 +19,7 @@ use flockwork_protocol::sabotage::Bug;
 use crate::dependencies::flow_runs_while_a_node_returns;
 use crate::explore::{Run, explore};
 use crate::pods::work;
+use crate::results;
 use crate::sharing;
 use crate::world::{Options, Trace, World};
 
@@ -123,7 +124,9 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 18] = [
+    const SCENARIOS: [(Bug, Scenario); 20] = [
+        (Bug::AcceptNoSuccess, |bug, seed| results::node_returns_with_an_older_success(Some(bug), seed).0),
+        (Bug::ForgetReads, |bug, seed| results::node_returns_with_a_later_step(Some(bug), seed).0),
         (Bug::TrustFirstAbsence, |bug, seed| flow_runs_while_a_node_returns(Some(bug), seed).0),
         (Bug::TrustProbesAlone, faults_last),
         (Bug::ReturnWithoutProof, faults_last),

@@ -49,6 +49,7 @@ use crate::network::{Network, Packet, describe};
 use crate::pods::Ledger;
 use crate::prices;
 use crate::processors::Processors;
+use crate::results::Results;
 use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
 use crate::saved_work::SavedWork;
@@ -463,6 +464,7 @@ pub struct World {
     /// The jobs in `sealed_without_absent` that were sealed again with another final state. Such a copy had returned
     /// while no node with the first seal was in reach.
     pub sealed_again: BTreeSet<ObjectId>,
+    pub results: Results,
     pub saved_work: SavedWork,
     pub running_work: RunningWork,
     pub attempts: Attempts,
@@ -506,6 +508,7 @@ impl World {
             sealed_while_away: BTreeSet::new(),
             sealed_without_absent: BTreeSet::new(),
             sealed_again: BTreeSet::new(),
+            results: Results::default(),
             saved_work: SavedWork::default(),
             running_work: RunningWork::default(),
             attempts: Attempts::default(),
@@ -1193,6 +1196,11 @@ impl World {
         self.send_request(node, ClientRequest::Other(request))
     }
 
+    /// The id that the next request gets. Its answer may come before [`World::ask`] returns.
+    pub(crate) fn next_request_id(&self) -> RequestId {
+        RequestId(self.next_request)
+    }
+
     pub fn send_request(&mut self, node: usize, what: ClientRequest) -> Option<RequestId> {
         let process = self.process(node).filter(|process| !process.paused)?.number;
         let id = RequestId(self.next_request);
@@ -1214,6 +1222,7 @@ impl World {
         self.note_ended_arrays(&commit.put);
         if !self.options.is_benchmark {
             self.note_ends(node, &commit.put);
+            self.note_hidden_successes(node, &commit.put);
         }
         for record in &commit.put {
             self.check_checkpoint_not_replaced(node, record);

@@ -31,6 +31,7 @@ mod placement;
 mod queues;
 mod random_runs;
 mod restarts;
+mod results;
 mod rounds;
 mod schedules;
 mod seals;
