@@ -14,6 +14,7 @@ import codecs
 import dataclasses
 import functools
 import html
+import math
 import os
 import stat
 import subprocess
@@ -562,14 +563,19 @@ class AsyncClient:
                             last = max([*missing, *(attempt for attempt, _ in shown)], default=0)
                             if last in missing:
                                 raise _missing_output(job, missing[last])
+                            # But after a checkpoint, no attempt prints it again.
+                            if missing and (await self.job(job))._answer.get("continued"):
+                                raise _missing_output(job, missing[min(missing)])
                             if follow and one_run.length:
                                 await self._check_one_run(job, one_run)
                             return
+                        place = part["attempt"], part["stream"]
                         if "missing" in part:
-                            missing[part["attempt"]] = part["missing"]
+                            # Another node may have sent these bytes before the connection broke.
+                            if "as_of" in part or part["offset"] + part.get("bytes", math.inf) > shown.get(place, 0):
+                                missing[part["attempt"]] = part["missing"]
                             continue
                         content = base64.b64decode(part["base64"]) if "base64" in part else part["text"].encode()
-                        place = part["attempt"], part["stream"]
                         new = content[max(0, shown.get(place, 0) - part["offset"]) :]
                         shown[place] = max(shown.get(place, 0), part["offset"] + len(content))
                         if follow and new and part["stream"] == "stdout":

@@ -119,3 +119,19 @@ def test_follower_gets_the_rows_of_one_attempt(client: flockrun.Client, tmp_path
 def test_follower_fails_if_the_attempts_differ(client: flockrun.Client, tmp_path, second) -> None:
     with pytest.raises(flockrun.FlockworkError, match="mix its attempts"):
         follow_two_attempts(client, tmp_path, second)
+
+
+@pytest.mark.parametrize("rows", [3, 100_000])
+def test_logs_have_the_rows_before_a_checkpoint_or_fail(cluster, rows) -> None:
+    script = f"""[ -e "$FLOCKWORK_CHECKPOINT_FILE" ] && exec echo last
+        seq {rows}; echo saved | {find_program()} pod checkpoint -; echo saved >&2; sleep 600"""
+    job = cluster.client.submit(["sh", "-c", script])
+    assert next(job.logs(follow=True, stream="stderr")) == "saved\n"
+    cluster.kill(cluster.client.job(job.id).attempts[0]["node_name"])
+    job.wait()
+    if rows == 3:
+        assert list(job.logs(stream="stdout")) == ["1\n", "2\n", "3\n", "last\n"]
+    else:
+        # Only the last 16 KiB have outlasted the node.
+        with pytest.raises(flockrun.FlockworkError, match="cannot be reached"):
+            list(job.logs(stream="stdout"))

@@ -329,6 +329,7 @@ impl Core {
             Box::new(PodRank::new(Arc::clone(rank), spec, own_log))
         });
         let pod = Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank);
+        pod.session.log.get_or_init(|| Arc::clone(&pod.log));
         pod.session.saves.events.get_or_init(|| self.registry.events());
         if spec.checkpoint.is_some() {
             pod.session.has_checkpoint_path.get_or_init(|| ());

@@ -52,8 +52,8 @@ pub struct JobView {
     #[serde(default)]
     #[schema(required, example = "attempt 2 runs on node-b")]
     pub reason: String,
-    /// Why the job waits until a person acts: no live node fits, or the job or its queue is paused. Clients should show
-    /// it. Only the answers of `GET /v1/jobs/{id}` and its `/wait` have it.
+    /// Why the job may need a person: no live node fits, the job or its queue is paused, its checkpoint cannot be saved, or its
+    /// end is delayed, for example by a full disk. Clients should show each new warning once. Only the answers of `GET /v1/jobs/{id}` and its `/wait` have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The condition that a pending job waits for. Null in every other state.
@@ -122,6 +122,10 @@ pub struct JobView {
     pub progress: Option<ProgressView>,
     /// The latest checkpoint. The next attempt continues from it.
     pub checkpoint: Option<CheckpointView>,
+    /// True if the job has continued from the checkpoint of an earlier attempt, and is no service. Its output then includes
+    /// that of the earlier attempts, so a client should report a gap in any of them. Left out otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub continued: bool,
     /// The result of the job, or what a running attempt has stored so far. Lists leave it out.
     #[schema(value_type = Option<TextOrBytes>)]
     pub result: Option<Stdin>,

@@ -465,7 +465,7 @@ impl World {
         let answer = self.ledger.reports.last_key_value().map_or(1, |(last, _)| last + 1);
         self.ledger.reports.insert(answer, Some((job, PodUpload::Checkpoint(blob.id()))));
         let at = self.local_wall(node);
-        reports.push(PodReport::Checkpoint { answer, serial: serial - 1, at, blob });
+        reports.push(PodReport::Checkpoint { answer, serial: serial - 1, at, blob, tails: Box::default() });
         let (answer, blob) = (answer + 1, Blob::new(format!("{claim} so far: {serial}")));
         self.ledger
             .reports

@@ -5,6 +5,7 @@
 //!   chunk. After a drain of that node, it reads the copy that another node has taken.
 //! - Both outputs come in the order in which they were written, with their times, as far as the executor recorded them.
 //! - With `follow`, the answer continues with the next attempt. It ends when the job has ended and all output was read.
+//! - A job that has continued from a checkpoint prints each row only once, so its answer begins with the first attempt.
 //! - If bytes are missing, the answer says how many and why. Lost output of one attempt is no reason to stop: the
 //!   output of the next attempt is more useful than an error.
 //!
@@ -75,8 +76,8 @@ const FROM_HEADER: &str = "x-flockwork-log-from";
 /// The attempts whose output a client wants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AttemptSelection {
-    /// The representative attempt: the one that succeeded, else the live one, else the last. With `follow`, also all
-    /// later ones.
+    /// The representative attempt: the one that succeeded, else the live one, else the last. If it has continued from a
+    /// checkpoint, also all earlier ones. With `follow`, also all later ones.
     Representative,
     /// All attempts, from the first.
     All,
@@ -137,8 +138,8 @@ struct Success {
 /// A part of the answer.
 #[derive(Debug)]
 enum LogPart {
-    /// Bytes of an output.
-    Bytes { attempt: u32, stream: Stream, offset: u64, at: Option<Timestamp>, bytes: Vec<u8> },
+    /// Bytes of an output. `has_continued` says that they add to the output of earlier attempts, and do not replace it.
+    Bytes { attempt: u32, has_continued: bool, stream: Stream, offset: u64, at: Option<Timestamp>, bytes: Vec<u8> },
     /// Some output is missing at this place.
     Missing(Missing),
     /// The end: all output was read.
@@ -167,7 +168,7 @@ enum LogPart {
         ("id" = String, Path, description = "ID of the job, or its first digits"),
         ("follow" = Option<bool>, Query, description = "Wait for new output until the job has ended"),
         ("stream" = Option<Stream>, Query, description = "Only this output. The default is both"),
-        ("attempt" = Option<String>, Query, description = "A number: only this attempt. `all`: all attempts from the first. The default is the attempt that succeeded, else the running one, else the last one; with `follow`, also all later ones"),
+        ("attempt" = Option<String>, Query, description = "A number: only this attempt. `all`: all attempts from the first. The default is the attempt that succeeded, else the running one, else the last one; if the job has `continued`, also all earlier ones; with `follow`, also all later ones"),
         ("last_bytes" = Option<u64>, Query, description = "Begin each output this many bytes before its end. For a running attempt, the end of a few seconds ago counts"),
         ("Flockwork-With-Job" = Option<String>, Header, description = "With any value, the last line of JSON has the `job` if it has succeeded"),
         ("Flockwork-Check-Cwd" = Option<bool>, Header, description = "With `true`, that line may also have `cwd_on_no_node`"),
@@ -215,19 +216,20 @@ pub(crate) async fn read(
         format!("only the last part is available{as_of}")
     });
     let begin = match &first {
-        Some(LogPart::Bytes { stream, offset, .. }) => Some((*stream, *offset)),
+        Some(LogPart::Bytes { attempt, stream, offset, .. }) => Some(((*attempt, *stream), *offset)),
         Some(LogPart::Missing(_) | LogPart::End(..) | LogPart::Broken(_)) | None => None,
     };
     // The attempt and the reason of missing bytes that no header mentions.
-    let is_unreported =
-        |part: &&Missing| part.reason.code != ErrorCode::Unavailable && begin.is_none_or(|(of, _)| of != part.stream);
+    let is_unreported = |part: &&Missing| {
+        part.reason.code != ErrorCode::Unavailable && begin.is_none_or(|(of, _)| of != (part.attempt, part.stream))
+    };
     let mut unreported = missing.iter().find(is_unreported).map(|part| (part.attempt, part.reason.message.clone()));
     let is_unreachable = only_tail.is_some();
     let bytes = stream::iter(first).chain(parts).filter_map(move |part| {
         ready(match part {
-            LogPart::Bytes { attempt, bytes, .. } => {
-                // Missing output of a lost attempt is no error if the output of the next attempt is available.
-                unreported = unreported.take().filter(|(number, _)| !follow || *number == attempt);
+            LogPart::Bytes { attempt, has_continued, bytes, .. } => {
+                // Missing output of a lost attempt is no error if the next attempt prints it again.
+                unreported = unreported.take().filter(|(number, _)| !follow || has_continued || *number == attempt);
                 Some(Ok(Bytes::from(bytes)))
             }
             LogPart::Missing(Missing { attempt, reason, .. }) => {
@@ -271,7 +273,7 @@ fn accepts_lines(headers: &HeaderMap) -> bool {
 
 fn line_of(part: LogPart) -> LogLine {
     match part {
-        LogPart::Bytes { attempt, stream, offset, at, bytes } => match String::from_utf8(bytes) {
+        LogPart::Bytes { attempt, stream, offset, at, bytes, .. } => match String::from_utf8(bytes) {
             Ok(text) => LogLine::Text { stream, attempt, offset, at, text },
             Err(error) => {
                 let base64 = data_encoding::BASE64.encode(error.as_bytes());
@@ -439,18 +441,22 @@ impl LogReadState {
     /// Returns the next attempt that the client wants. An attempt that was returned before it started has no output.
     fn next_attempt(&self) -> Option<((Fence, Dot), Attempt)> {
         let record = &self.answer.record;
+        let shown = record.representative_attempt()?;
+        let has_continued = record.has_continued();
         let mut wanted: Vec<_> = record
             .attempts
             .iter()
             .filter(|(_, attempt)| attempt.outcome.phase != Phase::Returned || attempt.started_at.is_some())
             .map(|(dot, attempt)| ((attempt.fence(), *dot), attempt))
-            .filter(|(key, attempt)| match (self.which, self.last) {
-                (AttemptSelection::Number(number), _) if attempt.claim.number != number => false,
-                (AttemptSelection::Number(_) | AttemptSelection::All, last) => last.is_none_or(|last| *key > last),
-                (AttemptSelection::Representative, None) => {
-                    record.representative_attempt().is_some_and(|attempt| attempt.fence() == key.0)
+            .filter(|(key, _)| Some(*key) > self.last)
+            .filter(|(_, attempt)| match self.which {
+                AttemptSelection::Number(number) => attempt.claim.number == number,
+                AttemptSelection::All => true,
+                AttemptSelection::Representative => {
+                    let is_continued = has_continued && attempt.claim.number < shown.claim.number;
+                    let is_followed = self.follow && self.last.is_some();
+                    attempt.claim == shown.claim || is_continued || is_followed
                 }
-                (AttemptSelection::Representative, Some(last)) => self.follow && *key > last,
             })
             .collect();
         wanted.sort_by_key(|(key, _)| *key);
@@ -477,6 +483,7 @@ impl LogReadState {
             number: attempt.claim.number,
             node: attempt.claim.executor.node,
             streams: self.streams.clone(),
+            which: self.which,
             follow: self.follow,
             whole_characters: self.whole_characters,
             at: Stream::BOTH
@@ -503,6 +510,7 @@ struct AttemptReader {
     node: NodeId,
     /// The outputs that the client wants.
     streams: Vec<Stream>,
+    which: AttemptSelection,
     follow: bool,
     /// True if parts must not end in the middle of a UTF-8 character.
     whole_characters: bool,
@@ -723,6 +731,19 @@ impl AttemptReader {
         self.attempt().is_some_and(|attempt| attempt.started_at.is_some() || attempt.phase() == Phase::Lost)
     }
 
+    /// Returns whether the output beyond the log tails belongs to unsaved work, which the next attempt does and prints again.
+    /// It is then no gap in the output of the job.
+    fn is_rest_repeated(&self, attempt: &Attempt) -> bool {
+        let record = &self.answer.record;
+        let has_saved_nothing = attempt.started_at.is_none() && record.checkpoint().is_some();
+        let is_replaced = record.representative_attempt().is_some_and(|shown| shown.claim.number > self.number);
+        let will_be_replaced = self.follow && record.state() == JobState::Pending;
+        // A client that asks for this attempt alone wants its last words too.
+        self.which != AttemptSelection::Number(self.number)
+            && (attempt.has_tails_of_checkpoints || has_saved_nothing)
+            && (is_replaced || will_be_replaced)
+    }
+
     /// Returns whether the attempt has ended, and all unread output is stored with the job record. The result is false
     /// for a record without any log tail: such a record may have been restored from the memory of other nodes, so the
     /// executor must be asked.
@@ -802,7 +823,8 @@ impl AttemptReader {
         if !bytes.is_empty() {
             let offset = self.at[stream as usize] - (bytes.len() + self.held_back[stream as usize].len()) as u64;
             let (attempt, at) = (self.number, self.written_at[stream as usize]);
-            self.ready_parts.push_back(LogPart::Bytes { attempt, stream, offset, at, bytes });
+            let has_continued = self.answer.record.has_continued();
+            self.ready_parts.push_back(LogPart::Bytes { attempt, has_continued, stream, offset, at, bytes });
         }
     }
 
@@ -835,7 +857,7 @@ impl AttemptReader {
     async fn read_tails(&mut self, reason: RequestError, is_known: bool) {
         self.is_over = true;
         let Some(attempt) = self.attempt() else { return };
-        let (tails, is_known) = (attempt.tails, is_known || has_all_tails(attempt));
+        let (tails, is_known) = (attempt.tails, is_known || has_all_tails(attempt) || self.is_rest_repeated(attempt));
         // Tails without an order were written shortly before the end.
         let ended_at = (has_all_tails(attempt) && tails.order.is_none()).then_some(attempt.outcome.at);
         let (mut contents, mut ends, mut absent) = ([const { None }; 2], self.at, Vec::new());

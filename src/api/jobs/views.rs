@@ -342,6 +342,7 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
             attempt: checkpoint.number,
             saved_at: checkpoint.saved_at,
         }),
+        continued: record.has_continued(),
         result: None,
         result_bytes: record.result().map(|(_, result)| result.size),
         result_attempt: record.result().map(|(attempt, _)| attempt.claim.number),

@@ -50,7 +50,7 @@ pub(crate) struct LogsArgs {
     #[arg(short, long)]
     follow: bool,
     /// Show the attempt with this number, or `all` [default: the successful attempt, or else the running or last one;
-    /// with --follow, also later ones]
+    /// after a checkpoint, also earlier ones; with --follow, also later ones]
     #[arg(long, value_name = "N|all", value_parser = attempt)]
     attempt: Option<String>,
     /// Show only this stream
@@ -338,7 +338,7 @@ async fn logs_of(
             if name.is_none() {
                 note_failed_start(&job);
             }
-            reader.incomplete(job.representative_attempt().map(|attempt| attempt.number))
+            reader.incomplete(Some(&job))
         }
         OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl => {
             reader.read_all().await?;

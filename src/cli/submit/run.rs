@@ -191,7 +191,7 @@ async fn follow(
             Ok(job) => {
                 let job = ended_job.insert(job);
                 let code = report_end(job);
-                match reader.incomplete(job.representative_attempt().map(|attempt| attempt.number)) {
+                match reader.incomplete(Some(job)) {
                     Some(failure) if code == exit::SUCCESS => Err(Failure { kind: Kind::Internal, ..failure }),
                     Some(failure) => {
                         print_failure(&failure);

@@ -4,6 +4,7 @@
 //!   process is killed.
 //! - The first log tail is reported `FIRST_UPLOAD_DELAY` after the first output. While the pod writes more, reports
 //!   follow at growing intervals, up to `MAX_UPLOAD_INTERVAL`.
+//! - Each checkpoint carries a log tail too, in its own report.
 //! - A pod without new output causes no work. A pod that ends before the first report costs only a timer: the report of
 //!   its end includes the log tail.
 //!

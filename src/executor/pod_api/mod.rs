@@ -55,11 +55,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::PodEvents;
+use crate::output::log::AttemptLog;
 use flockwork_io::clock;
 use flockwork_model::blob::{Blob, MAX_CHECKPOINT_BYTES, MAX_RESULT_BYTES};
 use flockwork_model::file_layers::GraceUse;
 use flockwork_model::id::AttemptKey;
-use flockwork_model::pod::{PodEvent, PodReport, RankStart, Rejected};
+use flockwork_model::pod::{OutputTails, PodEvent, PodReport, RankStart, Rejected};
 use flockwork_model::report::{MAX_MESSAGE_BYTES, MIN_PROGRESS_INTERVAL, Progress};
 use flockwork_model::request::Receipt;
 use flockwork_model::spec::Spec;
@@ -281,6 +282,7 @@ impl PodApi {
             kills: OnceLock::new(),
             rank: OnceLock::new(),
             entered_other_rank: OnceLock::new(),
+            log: OnceLock::new(),
             checkpoint_hook: OnceLock::new(),
             has_checkpoint_path: OnceLock::new(),
             has_requeued: OnceLock::new(),
@@ -338,6 +340,8 @@ pub(crate) struct PodSession {
     pub(crate) rank: OnceLock<Arc<RankStart>>,
     /// Set when the pod starts a command in another rank.
     pub(crate) entered_other_rank: OnceLock<()>,
+    /// Set before the start.
+    pub(crate) log: OnceLock<Arc<AttemptLog>>,
     /// Set before the start, if the job has `files_out`.
     pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
     /// Set before the start, if the node saves the checkpoints of the pod.
@@ -522,8 +526,18 @@ impl PodSession {
         }
         let hashing = tokio::task::spawn_blocking(move || Blob::new(bytes));
         let blob = hashing.await.map_err(|_| ReportError::Unavailable)?;
-        self.upload(None, true, |answer, serial| PodReport::Checkpoint { answer, serial, at: clock::wall(), blob })
-            .await
+        self.upload(None, true, |answer, serial| PodReport::Checkpoint {
+            answer,
+            serial,
+            at: clock::wall(),
+            blob,
+            tails: self.tails(),
+        })
+        .await
+    }
+
+    fn tails(&self) -> Box<OutputTails> {
+        Box::new(self.log.get().map(|log| log.tails()).unwrap_or_default())
     }
 
     /// Sends a report to the node loop and waits for the answer. `make` creates the report from the number of the

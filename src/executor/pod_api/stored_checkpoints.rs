@@ -196,8 +196,14 @@ impl PodSession {
             self.saves.note_recorded_files(save);
         }
         let directory = directory.map(|(directory, _)| directory);
-        let report =
-            |answer, serial| PodReport::StoredCheckpoint { answer, serial, at: clock::wall(), stored, directory };
+        let report = |answer, serial| PodReport::StoredCheckpoint {
+            answer,
+            serial,
+            at: clock::wall(),
+            stored,
+            directory,
+            tails: self.tails(),
+        };
         Ok(self.upload(None, has_copies, report).await?)
     }
 }

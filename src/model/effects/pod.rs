@@ -159,6 +159,8 @@ pub enum PodReport {
         /// When the pod uploaded the checkpoint.
         at: Timestamp,
         blob: Blob,
+        /// The log tails of the same moment. No later attempt prints this output again.
+        tails: Box<OutputTails>,
     },
     /// A checkpoint whose content is stored in the cluster. The fields and the answer are those of
     /// [`Checkpoint`](Self::Checkpoint).
@@ -169,6 +171,7 @@ pub enum PodReport {
         stored: StoredCheckpoint,
         /// If the spec has a `checkpoint`: the other files of the same moment.
         directory: Option<FileRef>,
+        tails: Box<OutputTails>,
     },
     /// The result of the attempt so far. The `Peer` always answers it with an `Effect::AnswerPod`.
     Result {

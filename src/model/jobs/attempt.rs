@@ -234,6 +234,9 @@ pub struct Attempt {
     /// For a task of a step: its flow, to whose trace the attempt belongs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow: Option<ObjectId>,
+    /// Each checkpoint of the attempt comes with its `tails`. So the output that lies beyond them belongs to unsaved work.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_tails_of_checkpoints: bool,
     /// The executor has given up storing the files of `files_out`, and keeps their directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unstored_files: bool,
@@ -424,6 +427,7 @@ impl Attempt {
         self.failed_cut_off |= other.failed_cut_off;
         self.mark = self.mark.max(other.mark);
         Round::merge_into(&mut self.round, other.round.as_deref());
+        self.has_tails_of_checkpoints |= other.has_tails_of_checkpoints;
         self.has_unstored_files |= other.has_unstored_files;
         self.has_whole_directory |= other.has_whole_directory;
         self.is_accepted |= other.is_accepted;

@@ -430,6 +430,7 @@ impl Choices {
             saving_ms: choose.of(&[None, Some(1), Some(300)]),
         });
         attempt.flow = self.maybe(|choose| ObjectId(choose.number().into()));
+        attempt.has_tails_of_checkpoints = self.flag();
         attempt.has_unstored_files = self.flag();
         attempt.has_whole_directory = self.flag();
         attempt.is_accepted = self.flag();

@@ -56,7 +56,7 @@ impl Training {
     /// Lets the job end, checks its frames and its model, and returns its log.
     async fn finish(&self, cluster: &Cluster) -> String {
         let fetch = format!(
-            "echo 9 >new; mv new limit; cd work; flockwork fetch --follow {0} >&2; flockwork logs {0}; cat best; cat frame-* | xargs",
+            "echo 9 >new; mv new limit; cd work; flockwork fetch --follow {0} >&2; flockwork logs {0} | tail -n 1; cat best; cat frame-* | xargs",
             self.id
         );
         assert_eq!(self.shell(cluster, &fetch).await.success(), format!("starts at 6\nmodel 6\n{ALL_EPOCHS}"));

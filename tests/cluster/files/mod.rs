@@ -5,6 +5,7 @@ mod checkpoints;
 mod cleanup;
 mod collecting;
 mod compression;
+mod continued_output;
 mod ends;
 mod following;
 mod kept_trees;

@@ -107,7 +107,8 @@ async fn all_ranks_continue_from_the_checkpoint_when_a_node_dies() {
         let via = cluster.live()[0];
         let job = cluster.ended(via, &id).await;
         assert_eq!((&job["state"], &job["attempts"][0]["phase"]), (&json!("succeeded"), &json!("lost")), "{job}");
-        assert_eq!(sorted(&cluster.output(via, &id).await), ["[0] saved", "[1] saved"]);
+        let continued = cluster.flockwork(&[via], &["logs", "--attempt", "2", &id]).await.success();
+        assert_eq!(sorted(&continued), ["[0] saved", "[1] saved"]);
         wait_until_gone(&sleep, seconds(30)).await;
     }
 }

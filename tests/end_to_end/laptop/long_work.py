@@ -143,7 +143,7 @@ def pytorch(laptop: Machine, hosts: Hosts) -> None:
         interrupt(laptop, hosts, number)
     laptop.run("cd torch; flockwork fetch --follow last; test -s last.pt")
     laptop.run("diff local/log.csv torch/log.csv; cmp local/weights torch/weights")
-    assert laptop.run("flockwork logs last").stdout == f"starts at {best}\n"
+    assert laptop.run("flockwork logs last").stdout == f"starts at 0\nstarts at 5\nstarts at {best}\n"
 
 
 def gromacs(laptop: Machine, hosts: Hosts) -> None:

@@ -191,6 +191,13 @@ impl World {
         });
     }
 
+    /// Marks an attempt as one whose checkpoints come with its log tails.
+    pub fn promise_tails(&self, job: ObjectId, claim: Dot) {
+        self.write(job, claim.actor.node, |record, dot, _| {
+            record.update_attempt(dot, claim, |attempt| attempt.has_tails_of_checkpoints = true);
+        });
+    }
+
     /// Appends bytes to an output of an attempt.
     pub fn log(&self, claim: Dot, stream: Stream, bytes: &[u8]) {
         self.change(|state| {

@@ -39,7 +39,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
     params(
         ("jobs" = String, Query, description = "Up to 200 IDs, separated by commas"),
         ("stream" = Option<Stream>, Query, description = "Only this output. The default is both"),
-        ("attempt" = Option<String>, Query, description = "A number, or `all`. The default is the attempt that succeeded, else the last one"),
+        ("attempt" = Option<String>, Query, description = "A number, or `all`. The default is the attempt that succeeded, else the last one; if the job has `continued`, also all earlier ones"),
         ("Flockwork-With-Job" = Option<String>, Header, description = "With any value, the last line of each job has the `job` if it has succeeded"),
     ),
     responses((status = 200, body = LogsView)))]

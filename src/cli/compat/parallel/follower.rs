@@ -455,7 +455,7 @@ async fn read_task(
         reader.adds_last_line_end = false;
         reader.keep_to_one_run(FailedOutput::Kept);
         let job = reader.follow().await?;
-        let missing = reader.incomplete(job.representative_attempt().map(|attempt| attempt.number));
+        let missing = reader.incomplete(Some(&job));
         return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), returned_bytes: 0, missing });
     }
     reader.captured = Some(Vec::new());

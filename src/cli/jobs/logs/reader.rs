@@ -595,9 +595,9 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    /// Returns an error if output is missing. With `attempt`, only that attempt counts: the last output of a lost
-    /// attempt does not matter if the next attempt is complete.
-    pub(crate) fn incomplete(&self, attempt: Option<u32>) -> Option<Failure> {
+    /// Returns an error if output is missing. With the ended `job`, only the attempts of its output count: the output of
+    /// a lost attempt does not matter if the next attempt has started from the beginning.
+    pub(crate) fn incomplete(&self, job: Option<&JobView>) -> Option<Failure> {
         if let Some(why) = &self.broken {
             return Some(Failure::new(Kind::Unreachable, format!("the output is incomplete: {why}")));
         }
@@ -607,7 +607,8 @@ impl<'a> LogReader<'a> {
             return Some(Failure::internal(message).with_hint(hint));
         }
         let (mut texts, mut kind) = (Vec::new(), Kind::Failed);
-        for (key, parts) in self.missing.iter().filter(|((number, _), _)| attempt.is_none_or(|only| only == *number)) {
+        for (key, parts) in self.missing.iter().filter(|((attempt, _), _)| job.is_none_or(|job| counts(job, *attempt)))
+        {
             let of = name_of(*key);
             let missing = parts.gaps + parts.rest.unwrap_or_default();
             let written = self.shown_until.get(key).copied().unwrap_or_default() + parts.rest.unwrap_or_default();
@@ -671,6 +672,11 @@ impl<'a> LogReader<'a> {
             spinner.finish_and_clear();
         }
     }
+}
+
+/// Whether the output of the attempt with this number is a part of the job's output.
+fn counts(job: &JobView, attempt: u32) -> bool {
+    job.representative_attempt().is_none_or(|shown| attempt == shown.number || job.continued && attempt < shown.number)
 }
 
 fn name_of((attempt, stream): (u32, Stream)) -> String {

@@ -67,6 +67,7 @@ impl Job {
             end_notes: Vec::new(),
             file_times: None,
             flow: None,
+            has_tails_of_checkpoints: false,
             has_unstored_files: false,
             has_whole_directory: false,
             is_accepted: false,

@@ -86,6 +86,16 @@ impl Job {
         last.map(|(_, attempt, result)| (attempt, result))
     }
 
+    /// Whether the job has continued from the checkpoint of an earlier attempt. Its output is then that of the
+    /// [representative attempt](Self::representative_attempt) and of all earlier ones.
+    ///
+    /// The claim cannot tell, because a pod may start with a checkpoint that arrived after its claim. A service has no whole
+    /// output, and drops its old attempts.
+    pub fn has_continued(&self) -> bool {
+        let (Some(checkpoint), Some(shown)) = (self.checkpoint(), self.representative_attempt()) else { return false };
+        !self.spec().is_service() && (checkpoint.chain > 0 || checkpoint.number < shown.claim.number)
+    }
+
     /// The attempts whose own executor, or one of whose ranks, has not reported how it ended.
     pub fn unreported_attempts(&self) -> impl Iterator<Item = &Attempt> {
         let attempts = self.attempts.values().map(|attempt| &**attempt);

@@ -66,7 +66,12 @@ impl Runner {
                         let notes: Vec<_> =
                             start_note.into_iter().chain(checkpoint_notes::advice(record, key.claim)).collect();
                         record.start_with_note(dot, key.claim, at, remark(&notes, false));
-                        if record.spec().checkpoint.is_some() {
+                        let has_path = record.spec().checkpoint.is_some();
+                        // An attempt may be lost before its first save. Readers then know that its output is not needed.
+                        if has_path || record.checkpoint().is_some() {
+                            record.update_attempt(dot, key.claim, |attempt| attempt.has_tails_of_checkpoints = true);
+                        }
+                        if has_path {
                             record.update_attempt(dot, key.claim, |attempt| attempt.has_whole_directory = true);
                         } else if continues.is_some() && record.spec().keeps_files() {
                             record.update_attempt(dot, key.claim, |attempt| attempt.continues = continues);

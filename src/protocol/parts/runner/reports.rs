@@ -33,6 +33,7 @@ struct SavedWork {
     blob: Blob,
     stored: Option<StoredCheckpoint>,
     directory: Option<FileRef>,
+    tails: Box<OutputTails>,
 }
 
 impl Runner {
@@ -61,18 +62,18 @@ impl Runner {
                     });
                 }
             }
-            PodReport::Checkpoint { answer, serial, at, blob } => {
+            PodReport::Checkpoint { answer, serial, at, blob, tails } => {
                 self.save_checkpoint(
                     base,
                     now,
                     key,
                     answer,
-                    SavedWork { serial, at, blob, stored: None, directory: None },
+                    SavedWork { serial, at, blob, stored: None, directory: None, tails },
                 );
             }
-            PodReport::StoredCheckpoint { answer, serial, at, stored, directory } => {
+            PodReport::StoredCheckpoint { answer, serial, at, stored, directory, tails } => {
                 let blob = Blob::new(StoredCheckpoint::STAND_IN);
-                let work = SavedWork { serial, at, blob, stored: Some(stored), directory };
+                let work = SavedWork { serial, at, blob, stored: Some(stored), directory, tails };
                 self.save_checkpoint(base, now, key, answer, work);
             }
             PodReport::Result { answer, serial, blob } => {
@@ -106,7 +107,7 @@ impl Runner {
         if self.is_stale(base, key) {
             return base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
         }
-        let SavedWork { serial, at, blob, stored, directory } = work;
+        let SavedWork { serial, at, blob, stored, directory, tails } = work;
         let resumed = self.pods.get(key.claim).and_then(|pod| pod.resumed);
         let record = base.replica.unpack_cached(key.job).map(|held| held.record());
         let Some(claim) = record.as_ref().and_then(|record| record.attempts.get(&key.claim)) else {
@@ -130,10 +131,13 @@ impl Runner {
             saved_at: at,
             stored,
         };
-        base.replica.keep_own_blobs(&base.cluster, now, [blob]);
+        let log_tails = tails.references(Some(at));
+        base.replica.keep_own_blobs(&base.cluster, now, tails.into_blobs().chain([blob]));
         let mut is_newest = false;
         base.replica.write(&base.cluster, now, key.job, |record, dot| {
             is_newest = record.save_checkpoint(dot, checkpoint);
+            record.save_result_and_tails(dot, key.claim, None, log_tails);
+            record.update_attempt(dot, key.claim, |attempt| attempt.has_tails_of_checkpoints = true);
             // One write has both, so no replica pairs the path with the files of another moment.
             if is_newest && record.spec().checkpoint.is_some() {
                 record.update_attempt(dot, key.claim, |attempt| {
