@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use flockwork_model::array::TaskCounts;
 use flockwork_model::file::{Attributes, FileRef};
-use flockwork_model::id::ObjectId;
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::JobState;
 use flockwork_model::stored::PackPlace;
 use flockwork_model::time::Timestamp;
@@ -37,6 +37,9 @@ pub enum LogLine {
         stream: Stream,
         /// Number of the attempt.
         attempt: u32,
+        /// ID of the node of the attempt. It tells apart two attempts that got the same number in a network partition.
+        #[schema(value_type = Option<String>)]
+        node: Option<NodeId>,
         /// Offset of the first byte in this output.
         offset: u64,
         /// When the job wrote this part, to 10 ms. Absent if it is not known.
@@ -52,6 +55,9 @@ pub enum LogLine {
         stream: Stream,
         /// Number of the attempt.
         attempt: u32,
+        /// ID of the node of the attempt. It tells apart two attempts that got the same number in a network partition.
+        #[schema(value_type = Option<String>)]
+        node: Option<NodeId>,
         /// Offset of the first byte in this output.
         offset: u64,
         /// When the job wrote this part, to 10 ms. Absent if it is not known.
@@ -91,6 +97,9 @@ pub struct MissingOutput {
     pub stream: Stream,
     /// Number of the attempt.
     pub attempt: u32,
+    /// ID of the node of the attempt. It tells apart two attempts that got the same number in a network partition.
+    #[schema(value_type = Option<String>)]
+    pub node: Option<NodeId>,
     /// Name of the node that ran the attempt.
     pub node_name: String,
     /// Why this part is missing.

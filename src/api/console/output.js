@@ -1,6 +1,7 @@
 // Shows the output of a job while it grows, attempt by attempt, as a terminal would.
 //
 // - Each request starts anew. The text of an attempt is replaced only by a longer one, because its node may have died.
+// - Both sides of a network partition can start an attempt with the same number, so the number and the node identify it.
 // - A tab that may hold no stream asks again and again instead.
 import { html, useEffect, useMemo, useRef, useState } from "./vendor/preact-htm.js";
 import { RECONNECT_DELAY_MS, urlOf, useMayStream } from "./api.js";
@@ -8,7 +9,7 @@ import { counted } from "./format.js";
 import { hasEnded } from "./lists.js";
 import { Command, Panel, Problem } from "./parts.js";
 
-/** @typedef {{ text: string, bytes: number, isCut: boolean, missing?: string }} Section The output of one attempt. */
+/** @typedef {{ attempt: number, node: string, text: string, bytes: number, isCut: boolean, missing?: string }} Section The output of one attempt. */
 
 const MAX_CHARACTERS = 200_000;
 const ESCAPE = String.fromCharCode(27);
@@ -45,13 +46,18 @@ async function* linesOf(answer) {
   }
 }
 
-/** Reads the output of a job, and keeps its end. @param {string} id */
-function useOutput(id) {
+/**
+ * Reads the output of a job, and keeps its end. It reads again if the number of attempts changes, because an attempt from
+ * the other side of a network partition can appear late, and before the one that a stream has reached.
+ * @param {string} id @param {number} attempts
+ */
+function useOutput(id, attempts) {
   const [output, setOutput] = useState({ sections: [], error: null, isOver: false });
   const kept = useRef(new Map());
   const mayStream = useMayStream();
+  const isRead = output.isOver && output.attempts === attempts;
   useEffect(() => {
-    if (output.isOver) return undefined;
+    if (isRead) return undefined;
     const reading = new AbortController();
     /** Returns whether the job has ended, and all output was read. */
     const read = async (follows) => {
@@ -65,14 +71,15 @@ function useOutput(id) {
       let isOver = false;
       for await (const lines of linesOf(answer)) {
         for (const line of lines.filter(({ attempt }) => attempt !== undefined)) {
-          const section = extended(fresh.get(line.attempt) ?? { text: "", bytes: 0, isCut: false }, line);
-          const old = kept.current.get(line.attempt);
+          const key = `${line.attempt} ${line.node}`;
+          const section = extended(fresh.get(key) ?? { attempt: line.attempt, node: line.node, text: "", bytes: 0, isCut: false }, line);
+          const old = kept.current.get(key);
           const isBetter = !old || section.bytes > old.bytes || (section.bytes === old.bytes && section.text.length >= old.text.length);
-          fresh.set(line.attempt, section);
-          kept.current.set(line.attempt, isBetter ? section : { ...old, missing: section.missing ?? old.missing });
+          fresh.set(key, section);
+          kept.current.set(key, isBetter ? section : { ...old, missing: section.missing ?? old.missing });
         }
         // Older attempts give way to newer ones.
-        const sections = [...kept.current].sort(([a], [b]) => a - b);
+        const sections = [...kept.current].sort(([, a], [, b]) => a.attempt - b.attempt);
         let room = 2 * MAX_CHARACTERS;
         for (const [, section] of sections.toReversed()) {
           room -= section.text.length;
@@ -80,7 +87,7 @@ function useOutput(id) {
         }
         const last = lines.at(-1) ?? {};
         isOver ||= Boolean(last.end) && hasEnded(last);
-        setOutput({ sections, error: last.error, isOver });
+        setOutput({ sections, error: last.error, isOver, attempts });
       }
       return isOver;
     };
@@ -99,19 +106,19 @@ function useOutput(id) {
     };
     keepReading();
     return () => reading.abort();
-  }, [id, mayStream, output.isOver]);
+  }, [id, attempts, mayStream, isRead]);
   return output;
 }
 
 /** @param {{ job: import("./lists.js").Job, name: string }} props */
 export function Output({ job, name }) {
-  const { sections, error, isOver } = useOutput(job.id);
+  const { sections, error, isOver } = useOutput(job.id, job.attempts.length);
   const [search, setSearch] = useState("");
   const box = useRef(null);
   const isAtEnd = useRef(true);
-  const shown = useMemo(() => sections.map(([attempt, { text, missing }]) => {
+  const shown = useMemo(() => sections.map(([key, { attempt, node, text, missing }]) => {
     const lines = text ? settled(text).replace(/\n$/, "").split("\n") : [];
-    return { attempt, missing, lines: lines.filter((line) => line.toLowerCase().includes(search.toLowerCase())) };
+    return { key, attempt, node, missing, lines: lines.filter((line) => line.toLowerCase().includes(search.toLowerCase())) };
   }), [sections, search]);
   useEffect(() => {
     if (isAtEnd.current && box.current) box.current.scrollTop = box.current.scrollHeight;
@@ -122,8 +129,9 @@ export function Output({ job, name }) {
   };
   const find = html`<input type="search" placeholder="search the output" aria-label="Show only lines with this text" value=${search} onInput=${(event) => setSearch(event.target.value)} />
     ${search && html`<span class="quiet">${counted(shown.reduce((sum, { lines }) => sum + lines.length, 0), "line")}</span>`}`;
-  const section = ({ attempt, lines, missing }) => html`<span class="attempt" key=${attempt}>
-    ${job.attempts.length > 1 && html`<b>attempt ${attempt}</b>`}${lines.join("\n")}${missing && html`<i>Some output may be missing: ${missing}</i>`}</span>`;
+  const place = (node) => (node ? ` on ${job.attempts.find((attempt) => attempt.node === node)?.node_name ?? node}` : "");
+  const section = ({ key, attempt, node, lines, missing }) => html`<span class="attempt" key=${key}>
+    ${job.attempts.length > 1 && html`<b>attempt ${attempt}${place(node)}</b>`}${lines.join("\n")}${missing && html`<i>Some output may be missing: ${missing}</i>`}</span>`;
   const nothing = isOver ? "The job has written nothing." : !error && "Nothing yet.";
   return html`<${Panel} title="Output" aside=${find}>
     ${sections.some(([, { isCut }]) => isCut) && html`<p class="quiet">Only the end is shown. For more: <${Command} text=${`flockwork logs ${name}`} /></p>`}

@@ -115,6 +115,7 @@ impl Selection {
 #[derive(Debug)]
 struct Missing {
     attempt: u32,
+    node: NodeId,
     stream: Stream,
     node_name: String,
     reason: RequestError,
@@ -139,7 +140,15 @@ struct Success {
 #[derive(Debug)]
 enum LogPart {
     /// Bytes of an output. `has_continued` says that they add to the output of earlier attempts, and do not replace it.
-    Bytes { attempt: u32, has_continued: bool, stream: Stream, offset: u64, at: Option<Timestamp>, bytes: Vec<u8> },
+    Bytes {
+        attempt: u32,
+        node: NodeId,
+        has_continued: bool,
+        stream: Stream,
+        offset: u64,
+        at: Option<Timestamp>,
+        bytes: Vec<u8>,
+    },
     /// Some output is missing at this place.
     Missing(Missing),
     /// The end: all output was read.
@@ -151,7 +160,7 @@ enum LogPart {
 /// Read the output of a job
 ///
 /// The answer has plain bytes of one output, or of both in the order in which they were written. With `Accept:
-/// application/x-ndjson`, it has lines of JSON. Each line says to which output, attempt and offset it belongs. The last
+/// application/x-ndjson`, it has lines of JSON. Each line says to which output, attempt, node and offset it belongs. The last
 /// line is `{"end": true, "state": ...}` if all output was read. Otherwise it has an `error`.
 ///
 /// With `follow`, the answer continues with the next attempt if one is lost or fails. It ends when the job has ended.
@@ -273,18 +282,19 @@ fn accepts_lines(headers: &HeaderMap) -> bool {
 
 fn line_of(part: LogPart) -> LogLine {
     match part {
-        LogPart::Bytes { attempt, stream, offset, at, bytes, .. } => match String::from_utf8(bytes) {
-            Ok(text) => LogLine::Text { stream, attempt, offset, at, text },
+        LogPart::Bytes { attempt, node, stream, offset, at, bytes, .. } => match String::from_utf8(bytes) {
+            Ok(text) => LogLine::Text { stream, attempt, node: Some(node), offset, at, text },
             Err(error) => {
                 let base64 = data_encoding::BASE64.encode(error.as_bytes());
-                LogLine::Bytes { stream, attempt, offset, at, base64 }
+                LogLine::Bytes { stream, attempt, node: Some(node), offset, at, base64 }
             }
         },
-        LogPart::Missing(Missing { attempt, stream, node_name, reason, offset, bytes, continues, as_of }) => {
+        LogPart::Missing(Missing { attempt, node, stream, node_name, reason, offset, bytes, continues, as_of }) => {
             let (missing, tail, unreachable) = (reason.message, continues, reason.code == ErrorCode::Unavailable);
             LogLine::Missing(MissingOutput {
                 stream,
                 attempt,
+                node: Some(node),
                 node_name,
                 missing,
                 offset,
@@ -823,8 +833,15 @@ impl AttemptReader {
         if !bytes.is_empty() {
             let offset = self.at[stream as usize] - (bytes.len() + self.held_back[stream as usize].len()) as u64;
             let (attempt, at) = (self.number, self.written_at[stream as usize]);
-            let has_continued = self.answer.record.has_continued();
-            self.ready_parts.push_back(LogPart::Bytes { attempt, has_continued, stream, offset, at, bytes });
+            self.ready_parts.push_back(LogPart::Bytes {
+                attempt,
+                node: self.node,
+                has_continued: self.answer.record.has_continued(),
+                stream,
+                offset,
+                at,
+                bytes,
+            });
         }
     }
 
@@ -848,7 +865,7 @@ impl AttemptReader {
         self.flush(stream);
         let node_name = Names(&self.app.handle().snapshot().view).of(self.node);
         let (attempt, offset) = (self.number, self.at[stream as usize]);
-        let missing = Missing { attempt, stream, node_name, reason, offset, bytes, continues, as_of };
+        let missing = Missing { attempt, node: self.node, stream, node_name, reason, offset, bytes, continues, as_of };
         self.ready_parts.push_back(LogPart::Missing(missing));
     }
 

@@ -1,8 +1,9 @@
 //! Tests the output of jobs, with and without `follow`, and the event streams.
 
 use flockwork_model::attempt::{Exit, Phase};
-use flockwork_model::id::NodeId;
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{MemberState, Status};
+use flockwork_model::report::Progress;
 use flockwork_model::request::{Event, EventKind};
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Stream;
@@ -85,7 +86,7 @@ async fn output_of_an_ended_attempt_is_complete() {
     assert_eq!(lines.line().await["offset"], 200_000 - (16 << 10));
     // The short output is complete.
     let written_at = "1970-01-01T00:00:00.000Z";
-    let short = json!({"stream": "stderr", "attempt": 1, "offset": 0, "at": written_at, "text": "<script>"});
+    let short = json!({"stream": "stderr", "attempt": 1, "node": B, "offset": 0, "at": written_at, "text": "<script>"});
     assert_eq!(lines.line().await, short);
     assert_eq!(lines.line().await, json!({"end": true, "state": "failed"}));
 }
@@ -179,17 +180,17 @@ async fn followed_output_continues_with_the_next_attempt_until_the_job_ends() {
 
     let first = world.start(id, B);
     world.log(first, Stream::Stdout, b"one\n");
-    assert_eq!(lines.line().await, json!({"stream": "stdout", "attempt": 1, "offset": 0, "text": "one\n"}));
+    assert_eq!(lines.line().await, json!({"stream": "stdout", "attempt": 1, "node": B, "offset": 0, "text": "one\n"}));
     world.log(first, Stream::Stdout, "é".as_bytes().split_at(1).0);
     world.log(first, Stream::Stderr, &[0xff]);
-    assert_eq!(lines.line().await, json!({"stream": "stderr", "attempt": 1, "offset": 0, "base64": "/w=="}));
+    assert_eq!(lines.line().await, json!({"stream": "stderr", "attempt": 1, "node": B, "offset": 0, "base64": "/w=="}));
     world.log(first, Stream::Stdout, "é".as_bytes().split_at(1).1);
-    assert_eq!(lines.line().await, json!({"stream": "stdout", "attempt": 1, "offset": 4, "text": "é"}));
+    assert_eq!(lines.line().await, json!({"stream": "stdout", "attempt": 1, "node": B, "offset": 4, "text": "é"}));
     world.finish(id, first, Phase::Failed, Some(Exit::Code(1)));
 
     let second = world.start(id, A);
     world.log(second, Stream::Stderr, b"two\n");
-    assert_eq!(lines.line().await, json!({"stream": "stderr", "attempt": 2, "offset": 0, "text": "two\n"}));
+    assert_eq!(lines.line().await, json!({"stream": "stderr", "attempt": 2, "node": A, "offset": 0, "text": "two\n"}));
     world.finish(id, second, Phase::Succeeded, Some(Exit::Code(0)));
     assert_eq!(lines.line().await, json!({"end": true, "state": "succeeded"}));
     assert_eq!(lines.next().await, None);
@@ -214,6 +215,52 @@ async fn followed_output_skips_what_was_lost_with_a_node() {
     assert_eq!(lines.line().await["text"], "again\n");
     world.finish(id, second, Phase::Succeeded, Some(Exit::Code(0)));
     assert_eq!(lines.line().await["end"], true);
+}
+
+/// Attempt 1 is lost after its checkpoint, and only its row 2 is left, at `offset`. Attempt 2 prints row 3.
+async fn continued_job(world: &World, offset: u64, has_tails_of_checkpoints: bool) -> ObjectId {
+    let id = world.submitted(json!({"command": ["true"]})).await;
+    let first = world.start(id, B);
+    world.report_output(id, first, "2\n", offset, Timestamp(1_700_000_000_000));
+    world.report(id, first, Progress { serial: 1, permille: 0, message: String::new() }, b"saved", b"");
+    if has_tails_of_checkpoints {
+        world.promise_tails(id, first);
+    }
+    world.finish(id, first, Phase::Lost, None);
+    world.disconnect(B);
+    let second = world.start(id, A);
+    world.log(second, Stream::Stdout, b"3\n");
+    world.finish(id, second, Phase::Succeeded, Some(Exit::Code(0)));
+    id
+}
+
+#[tokio::test]
+async fn output_of_a_continued_job_begins_with_its_first_attempt() {
+    let world = world().await;
+    let id = continued_job(&world, 0, true).await;
+    assert_eq!(world.get(&format!("/v1/jobs/{id}")).await.1["continued"], true);
+    let plain = async |query: &str| {
+        let response = world.client.get(world.url(&format!("/v1/jobs/{id}/logs{query}"))).send().await.unwrap();
+        (response.headers().contains_key("x-flockwork-tail"), response.text().await.unwrap())
+    };
+    for query in ["", "?follow", "?attempt=all"] {
+        assert_eq!(plain(query).await, (false, "2\n3\n".to_owned()), "{query}");
+    }
+    assert_eq!(plain("?attempt=1").await, (true, "2\n".to_owned()), "the attempt may have printed more");
+}
+
+#[tokio::test]
+async fn gap_before_a_checkpoint_is_reported_although_the_next_attempt_is_whole() {
+    // The tails of a record of version 0.9.0 may be older than its checkpoint.
+    for (offset, has_tails_of_checkpoints) in [(2, true), (0, false)] {
+        let world = world().await;
+        let id = continued_job(&world, offset, has_tails_of_checkpoints).await;
+        let path = format!("/v1/jobs/{id}/logs?follow&stream=stdout");
+        let gap = Pieces::of(&world, &path, "application/x-ndjson", "\n").await.line().await;
+        assert!(gap["missing"].is_string() && gap["attempt"] == 1, "{gap}");
+        let plain = async { world.client.get(world.url(&path)).send().await?.text().await };
+        assert!(plain.await.is_err());
+    }
 }
 
 #[tokio::test]

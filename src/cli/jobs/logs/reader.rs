@@ -439,10 +439,10 @@ impl<'a> LogReader<'a> {
 
     fn handle_line(&mut self, parsed: LogLine, line: &[u8]) -> Result<(), Failure> {
         match parsed {
-            LogLine::Text { stream, attempt, offset, at, text } => {
+            LogLine::Text { stream, attempt, offset, at, text, .. } => {
                 self.show(&Piece { stream, attempt, offset, at, bytes: text.into_bytes() }, line);
             }
-            LogLine::Bytes { stream, attempt, offset, at, base64 } => {
+            LogLine::Bytes { stream, attempt, offset, at, base64, .. } => {
                 let bytes = data_encoding::BASE64
                     .decode(base64.as_bytes())
                     .map_err(|error| Failure::internal(format!("the node sent invalid base64: {error}")))?;

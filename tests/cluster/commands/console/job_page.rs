@@ -45,7 +45,12 @@ async fn attempts_are_apart_and_a_progress_bar_shows_its_last_state() {
     cluster.ended(0, &id).await;
     for viewer in Viewer::of_each_role(&cluster, 0).await {
         viewer.open(&mut browser, &format!("jobs/{id}")).await;
-        browser.wait_for(&format!(r"{} === 'attempt 1\n<i>a\nall,attempt 2\n<i>a\nall'", texts_of(".attempt"))).await;
+        browser
+            .wait_for(&format!(
+                r"{} === 'attempt 1 on node-0\n<i>a\nall,attempt 2 on node-0\n<i>a\nall'",
+                texts_of(".attempt")
+            ))
+            .await;
     }
     browser.check_messages();
 }
