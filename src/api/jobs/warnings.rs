@@ -1,7 +1,7 @@
 //! Decides which waits of a job need a person, for the field `warning` that every client shows.
 //!
 //! These waits are: no live node fits, the job is paused, or its queue is paused. All others end by themselves.
-//! A running job has a warning if the path of its `checkpoint` cannot be saved.
+//! A running job has a warning if its end is delayed, for example by a full disk, or if its `checkpoint` cannot be saved.
 
 use std::time::Duration;
 
@@ -17,9 +17,7 @@ use crate::app::App;
 pub(crate) const QUEUE_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn of_job(app: &App, record: &Job) -> Option<String> {
-    if record.spec().checkpoint.is_some()
-        && let Some(warning) = of_checkpoint(app, record).await
-    {
+    if let Some(warning) = of_running(app, record).await {
         return Some(warning);
     }
     let snapshot = app.handle().snapshot();
@@ -39,13 +37,23 @@ pub(super) async fn of_job(app: &App, record: &Job) -> Option<String> {
 }
 
 /// The tasks of an array run one program, so the first one stands for all.
-async fn of_checkpoint(app: &App, record: &Job) -> Option<String> {
-    let unsaved = |job: &Job| job.current_attempt()?.1.unsaved_checkpoint.clone()?.value;
-    let Some(array) = record.spec().array.as_ref().filter(|_| record.state() == JobState::Running) else {
-        return unsaved(record);
+async fn of_running(app: &App, record: &Job) -> Option<String> {
+    let spec = record.spec();
+    // Only the storing of files can fail or delay a task, and other arrays are spared the read.
+    let stores_files = spec.checkpoint.is_some() || spec.keeps_files();
+    let Some(array) = spec.array.as_ref().filter(|_| stores_files && record.state() == JobState::Running) else {
+        return of_attempt(record);
     };
     let first = record.id.of_task(*array.numbers().ok()?.first()?);
-    unsaved(&app.job_as_found(first.into()).await.ok()?.record)
+    of_attempt(&app.job_as_found(first.into()).await.ok()?.record)
+}
+
+fn of_attempt(record: &Job) -> Option<String> {
+    let attempt = record.current_attempt()?.1;
+    match attempt.reason_for_stopping() {
+        Some(why) => Some(format!("its attempt is ending, because {why}")),
+        None => attempt.unsaved_checkpoint.clone()?.value,
+    }
 }
 
 /// Returns the queue in which a job can wait. The record of a queue's setting never runs.

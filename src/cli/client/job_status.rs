@@ -13,7 +13,7 @@ use crate::output::render::{note, printable};
 /// How often `run` reads the state and progress of the job. Nodes forward progress once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Without a spinner, a running job has little news: a warning about its checkpoint, or a wait for its next attempt.
+/// Without a spinner, a running job has little news: a warning, or a wait for its next attempt.
 const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Without a spinner, the owner is asked only after so many polls whether a pending job avoids nodes, because that costs it more.
@@ -60,9 +60,7 @@ pub(crate) async fn show_status(
             }
             continue;
         }
-        if job.spec.checkpoint.is_some() {
-            job_warnings::show(&job);
-        }
+        job_warnings::show(&job);
         // Progress is shown only with a spinner.
         let Some(bar) = bar else {
             // A node can still return an attempt that has not started.

@@ -31,6 +31,23 @@ async fn marker_does_not_arrive_if_its_data_does_not_fit() {
 }
 
 #[tokio::test]
+#[ignore = ".ci/long"]
+async fn waiting_command_says_once_that_the_results_do_not_fit() {
+    let mut cluster = Cluster::of(1).await;
+    let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
+    let others = disk.dir().join("others");
+    fs::write(&others, vec![0; 70_000_000]).unwrap();
+    let script = format!(
+        "flockwork run --sync -- sh -c 'head -c 15000000 /dev/urandom >result' 2>../said &
+        until grep -qs 'keeps trying' ../said; do sleep .2; done; rm {}
+        wait $!; grep -c 'warning: .* is running: .* no disk has space' ../said; wc -c <result",
+        others.display()
+    );
+    assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "1\n15000000\n");
+    cluster.leave(0).await;
+}
+
+#[tokio::test]
 #[ignore = ".ci/run"]
 async fn result_is_older_than_an_edit_during_the_listing() {
     let cluster = Cluster::of(1).await;
