@@ -3,7 +3,9 @@
 //! - Every node drops all messages to and from the nodes on the other side. Clients still reach all nodes.
 //! - Nodes refuse this unless they were started with `--enable-fault-injection`. If one node refuses, no node changes.
 //! - The node that lists the members may be cut off itself and report the others as down. The command therefore
-//!   contacts every member that has not left, and only members that are reported as down may fail to answer.
+//!   contacts every member that has not left, and names those that do not answer.
+//! - `heal` goes on without such a member. `cut` does so only if the member is reported as down, because a live one would
+//!   connect both sides.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,7 @@ use serde_json::{Value, json};
 use super::nodes::{among, members};
 use crate::client::Client;
 use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, printable};
+use crate::output::render::{OutputForm, note, printable};
 use crate::session::Session;
 
 /// `flockwork cut`.
@@ -32,7 +34,7 @@ pub(crate) struct CutArgs {
 pub(crate) struct HealArgs {}
 
 pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
-    let targets = fault_targets(session).await?;
+    let targets = fault_targets(session, |node| node.state == "down").await?;
     let nodes: Vec<NodeView> = targets.iter().map(|target| target.node.clone()).collect();
     let named: BTreeSet<NodeId> =
         args.nodes.iter().map(|text| Ok(among(&nodes, text)?.id)).collect::<Result<_, Failure>>()?;
@@ -67,8 +69,11 @@ pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
 }
 
 pub(crate) async fn heal(session: &Session, _: HealArgs) -> Outcome {
-    let targets = fault_targets(session).await?;
-    try_join_all(targets.iter().map(|target| target.drop_messages_of(&[]))).await.map_err(partial_failure)?;
+    let targets = fault_targets(session, |_| true).await?;
+    // A node that dies now must not keep the others from healing, so all requests run to their end.
+    for healed in join_all(targets.iter().map(|target| target.drop_messages_of(&[]))).await {
+        healed.map_err(partial_failure)?;
+    }
     let printer = session.printer;
     let nodes: Vec<&NodeView> = targets.iter().map(|target| &target.node).collect();
     match printer.form {
@@ -95,12 +100,19 @@ struct FaultTarget {
 }
 
 impl FaultTarget {
-    /// Reads the faults of `node`. Returns `None` if the node is reported as down and does not answer.
-    async fn find(session: &Session, node: NodeView) -> Result<Option<Self>, Failure> {
+    /// Reads the faults of `node`. Returns `None` if the node does not answer, and `may_be_silent` allows that.
+    async fn find(
+        session: &Session,
+        node: NodeView,
+        may_be_silent: fn(&NodeView) -> bool,
+    ) -> Result<Option<Self>, Failure> {
         let client = session.client_of(std::slice::from_ref(&node.addresses.http))?;
         match client.faults().await {
             Ok(plan) => Ok(Some(Self { node, client, plan })),
-            Err(failure) if failure.kind == Kind::Unreachable && node.state == "down" => Ok(None),
+            Err(failure) if failure.kind == Kind::Unreachable && may_be_silent(&node) => {
+                note(&format!("warning: {} does not answer, so it is left out", printable(&node.name)));
+                Ok(None)
+            }
             Err(failure) => {
                 Err(Failure { message: format!("{}: {}", printable(&node.name), failure.message), ..failure })
             }
@@ -122,15 +134,18 @@ pub(crate) async fn drop_messages(client: &Client, mut plan: Value, others: &[&s
     client.set_faults(&plan).await.map(drop)
 }
 
-/// Returns all nodes that answer, sorted by name. Fails if one of them does not simulate faults.
-async fn fault_targets(session: &Session) -> Result<Vec<FaultTarget>, Failure> {
+/// Returns all nodes that answer, sorted by name. Fails if none answers, or if one of them does not simulate faults.
+async fn fault_targets(session: &Session, may_be_silent: fn(&NodeView) -> bool) -> Result<Vec<FaultTarget>, Failure> {
     let mut nodes = members(&session.client()?).await?;
     nodes.retain(|node| !node.has_left());
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    let found = join_all(nodes.into_iter().map(|node| FaultTarget::find(session, node)))
+    let found = join_all(nodes.into_iter().map(|node| FaultTarget::find(session, node, may_be_silent)))
         .await
         .into_iter()
         .collect::<Result<Vec<_>, _>>()?;
+    if found.iter().all(Option::is_none) {
+        return Err(Failure::new(Kind::Unreachable, "no node answers at its own HTTP address"));
+    }
     Ok(found.into_iter().flatten().collect())
 }
 

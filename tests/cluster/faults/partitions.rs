@@ -196,6 +196,24 @@ async fn fault_injection_is_refused_unless_enabled() {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn heal_goes_on_without_a_node_that_was_just_killed() {
+    // The other nodes must not notice the death at once.
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&config, "[node.timing]\nsuspicion_min = \"2s\"\n").unwrap();
+    let mut cluster =
+        Cluster::with(3, |_| format!("--enable-fault-injection --config {}", config.path().display())).await;
+    cluster.flockwork(&[1], &["cut", "node-0"]).await.success();
+    cluster.kill(2).await;
+    let healed = cluster.flockwork(&[1], &["heal"]).await;
+    assert!(healed.err.contains("node-2 does not answer"), "{healed:?}");
+    assert!(healed.success().contains("between node-0, node-1\n"));
+    for node in [0, 1] {
+        assert_eq!(cluster.get(node, "/debug/faults").await.1["drop_to"], json!([]));
+    }
+}
+
+#[tokio::test]
 #[ignore = ".ci/long"]
 async fn invalid_cut_command_is_refused_without_effect() {
     let cluster = cluster_with_fault_injection(2).await;
