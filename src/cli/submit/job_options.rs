@@ -148,7 +148,7 @@ pub(crate) struct JobOptions {
     /// Another resource to reserve, such as license=1; `flockwork node --resource` sets what a node has. May be repeated
     #[arg(long = "resource", value_name = "NAME=N", value_parser = named_resource)]
     resources: Vec<(String, u32)>,
-    /// Run only on nodes with this label; with K!=V, only on nodes without it. May be repeated
+    /// Run only on nodes with this label; with K!=V, only on nodes without it. V may be a list, as in node=a,b. May be repeated
     #[arg(long, value_name = "K=V", value_parser = key_value)]
     require: Vec<(String, String)>,
     /// Time limit for each attempt, such as 90 or 1m30s. Then the attempt gets SIGTERM, and SIGKILL if it has not ended

@@ -197,10 +197,12 @@ impl Shape {
     }
 }
 
-/// Whether the node has a label with this value. Each node also has the label `node`, with its name and with its id. For
-/// `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`. A label that ends with `!` excludes the values
-/// between its commas.
+/// Whether the node has a label with one of the values between the commas. Each node also has the label `node`, with its name
+/// and with its id. For `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`. A label that ends with `!`
+/// excludes the values.
 pub fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
+    // A node's own value may contain commas too.
+    let mut values = value.split(',').map(str::trim).chain([value]);
     if let Some(excluded) = label.strip_suffix('!').filter(|_| !info.labels.contains_key(label)) {
         // A node with several models has no label for them.
         let models = || info.gpus.iter().filter(|_| excluded == "gpu.model").filter_map(|gpu| gpu.model_label());
@@ -208,10 +210,10 @@ pub fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
             has_value(info, excluded, value)
                 || models().any(|model| model == value || model.split('-').any(|word| word == value))
         };
-        return !value.split(',').map(str::trim).chain([value]).any(has);
+        return !values.any(has);
     }
     // The GPUs are counted with the capacity.
-    label == GPU_MEMORY_LABEL || has_value(info, label, value)
+    label == GPU_MEMORY_LABEL || values.any(|value| has_value(info, label, value))
 }
 
 fn has_value(info: &NodeInfo, label: &str, value: &str) -> bool {

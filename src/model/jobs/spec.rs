@@ -198,7 +198,7 @@ pub struct Spec {
     pub memory: Memory,
     /// Slots that the job takes on its node. A node runs as many jobs at once as it has slots.
     pub slots: u32,
-    /// Labels that a node must have to run the job.
+    /// Labels that a node must have to run the job. Of several values between commas, one is enough.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub require: BTreeMap<String, String>,
     /// How long one attempt may run. Then the node ends it, and the attempt has failed.

@@ -49,6 +49,19 @@ async fn array_spreads_over_the_nodes_and_explain_says_why() {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn required_label_may_be_a_list() {
+    let cluster = Cluster::with(3, |node| format!("--slots 1 --label disks={node},9")).await;
+    // Each task waits for the other one, so both nodes of the list get one.
+    let script = r#"
+        meet='echo $FLOCKWORK_NODE >>ran; until [ $(wc -l <ran) = 2 ]; do sleep .1; done'
+        flockwork submit --array 1-2 --require node=node-0,absent,node-2 --wait -- sh -c "$meet" >&2; sort ran
+        flockwork run --require disks=1,9 -- printenv FLOCKWORK_NODE
+    "#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "node-0\nnode-2\nnode-1\n");
+}
+
+#[tokio::test]
 async fn excluded_nodes_get_no_task_and_the_summary_names_the_failing_one() {
     let cluster = Cluster::of(3).await;
     let script = r#"

@@ -46,7 +46,7 @@ pub(crate) struct ParallelArgs {
     /// Memory to reserve for each task, such as 8GiB; also the limit on nodes with the label limits=enforced
     #[arg(long, visible_alias = "memory", value_name = "SIZE", allow_negative_numbers = true, value_parser = job_memory)]
     mem: Option<Memory>,
-    /// Run only on nodes with this label; with K!=V, only on nodes without it. May be repeated
+    /// Run only on nodes with this label; with K!=V, only on nodes without it. V may be a list, as in node=a,b. May be repeated
     #[arg(long, value_name = "K=V", value_parser = key_value)]
     require: Vec<(String, String)>,
     /// Write a line for each ended task into this file. +FILE appends
