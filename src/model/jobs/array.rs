@@ -13,6 +13,7 @@ mod placeholders;
 mod row;
 #[doc(hidden)]
 pub mod shell_line;
+pub(crate) mod shown_line;
 pub(crate) mod written_line;
 
 use std::borrow::Cow;

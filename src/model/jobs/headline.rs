@@ -3,6 +3,7 @@
 //! Nodes apply this rule to records, and the command line applies it to the answers of nodes.
 
 use super::array::COLUMN_PREFIX;
+use super::array::shown_line::as_typed;
 
 /// Longer titles are cut.
 const MAX_TITLE_BYTES: usize = 1 << 10;
@@ -28,7 +29,7 @@ impl TitleParts<'_> {
             (Some(name), _) => name.to_owned(),
             (None, None) if self.steps > 0 => format!("flow of {} steps", self.steps),
             (None, Some(image)) if command.is_empty() => image.to_owned(),
-            (None, _) => command.join(" "),
+            (None, _) => as_typed(command, MAX_TITLE_BYTES).unwrap_or_else(|| command.join(" ")),
         };
         let title = if title.contains(COLUMN_PREFIX) { title.replace(COLUMN_PREFIX, "{") } else { title };
         if title.len() <= MAX_TITLE_BYTES {

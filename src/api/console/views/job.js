@@ -4,7 +4,7 @@ import { JobActions } from "../actions.js";
 import { ask, useData, useRepeated } from "../api.js";
 import { Copies } from "../copies.js";
 import { Files } from "../files.js";
-import { scriptOf } from "../flow/script.js";
+import { commandOf, scriptOf } from "../flow/script.js";
 import { asTyped, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
 import { hasEnded } from "../lists.js";
 import { Output } from "../output.js";
@@ -150,9 +150,9 @@ export function Job({ id, filters }) {
   const names = useAwaitedNames(job.data?.job);
   return html`<${Loaded} from=${job}>${({ job: data, now }) => {
     const { spec, tasks, array } = data;
-    const command = (spec.command ?? []).map(asTyped).map(shellWord).join(" ");
+    const command = commandOf(spec).map(shellWord).join(" ");
     const script = scriptOf(spec);
-    const title = asTyped(data.name ?? spec.handler ?? (spec.command ?? []).join(" ")).slice(0, 200) || data.id;
+    const title = asTyped(data.name ?? spec.handler ?? commandOf(spec).join(" ")).slice(0, 200) || data.id;
     const explanation = data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} job=${data} names=${names} />`;
     return html`
       <p class="path"><a href="#/jobs">Jobs</a> / ${data.flow && html`<a href=${`#/jobs/${data.flow}`}>flow ${data.flow.slice(0, 8)}</a> / `}${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>

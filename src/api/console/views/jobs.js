@@ -2,6 +2,7 @@
 import { html, useEffect, useState } from "../vendor/preact-htm.js";
 import { JobActions } from "../actions.js";
 import { ask, useData, useRepeated } from "../api.js";
+import { commandOf } from "../flow/script.js";
 import { NO_TOKEN, ago, counted, moment, nameOf, nodeNow, shortId, span } from "../format.js";
 import { Badge, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
 import { withNames } from "../reason.js";
@@ -123,7 +124,7 @@ const userOf = (job) => job.submitted_by ?? NO_TOKEN;
 /** Also finds tasks and flows, which the list leaves out. @param {string} text */
 async function jobWithId(text) {
   const job = JOB_ID.test(text) ? await ask(`/v1/jobs/${text}`).catch(() => null) : null;
-  return job && { ...job, title: job.name ?? job.spec.command?.join(" ") ?? "", submitted_by: job.spec.submitted_by };
+  return job && { ...job, title: job.name ?? commandOf(job.spec).join(" "), submitted_by: job.spec.submitted_by };
 }
 
 /** Reads a page of the list, as it is after the retries. @param {URLSearchParams} filters @param {object} [more] */

@@ -4,7 +4,8 @@ use serde_json::json;
 
 use super::{Viewer, texts_of};
 use crate::browser::Browser;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, text};
+use crate::files::Desk;
 use crate::processes::long_sleep;
 
 #[tokio::test]
@@ -104,4 +105,41 @@ async fn job_that_waits_for_its_dead_node_says_that_output_may_be_missing() {
     cluster.job_where(0, &id, |job| job["state"] == "pending").await;
     browser.open(&cluster.node(0).url(&format!("/#/jobs/{id}"))).await;
     browser.wait_for_text("Some output may be missing").await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn attempts_with_the_same_number_are_shown_with_their_nodes() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::with(3, |_| "--enable-fault-injection".to_owned()).await;
+    let meeting = tempfile::tempdir().unwrap();
+    let script =
+        "echo from $FLOCKWORK_NODE; touch $0/$FLOCKWORK_NODE; until [ $(ls $0 | wc -l) = 2 ]; do sleep .1; done";
+    let id = cluster.submit(0, json!({"command": ["sh", "-c", script, meeting.path()], "hold": true})).await;
+    cluster.converge().await;
+    cluster.cut_off(&[0]).await;
+    cluster.sees(0, 1, "down").await;
+    cluster.sees(1, 0, "down").await;
+    for side in [0, 1] {
+        cluster.flockwork(&[side], &["resume", id.as_str()]).await.success();
+    }
+    cluster.ended(0, &id).await;
+    let other = text(&cluster.ended(1, &id).await["attempts"][0]["node_name"]);
+    // The page has read all output of its side before it learns of the other attempt.
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{id}"))).await;
+    browser.wait_for_text("from node-0").await;
+    cluster.heal().await;
+    let both = format!(r"attempt 1 on node-0\nfrom node-0,attempt 1 on {other}\nfrom {other}");
+    browser.wait_for(&format!("{}.split(',').sort().join() === '{both}'", texts_of(".attempt"))).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn array_shows_the_line_of_its_user() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let submit = "echo 'a b' | flockwork submit -a - --own-dir --cache --hold -- bash -c 'wc <{}'";
+    let id = Desk::at(&cluster).shell(submit).await.success();
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{}", id.trim()))).await;
+    browser.wait_for(&format!("{} === 'bash -c wc <{{}}'", texts_of("h1"))).await;
 }
