@@ -622,6 +622,19 @@ fn wait_for_several_jobs_returns_1_if_one_failed() {
 }
 
 #[test]
+fn wait_for_several_jobs_returns_130_if_one_was_cancelled_and_none_failed() {
+    let states = ["succeeded", "cancelled", "failed"];
+    let node = FakeNode::new(move |line, _, _| {
+        let id = &line.strip_prefix("GET /v1/jobs/").unwrap()[..32];
+        json_reply(200, &json!({"id": id, "state": states[id.parse::<usize>().unwrap() - 1]}))
+    });
+    for (jobs, code) in [([2, 2], 130), ([1, 2], 130), ([2, 3], 1), ([3, 2], 1)] {
+        let [one, other] = jobs.map(|job| format!("{job:0>32}"));
+        Home::new().flockwork(&["wait", "--addr", &node.addr(), &one, &other]).assert().code(code);
+    }
+}
+
+#[test]
 fn wait_for_many_jobs_needs_no_event_and_keeps_their_order() {
     let node = FakeNode::new(|line, before, _| match line.strip_prefix("GET /v1/jobs/") {
         Some(rest) => {

@@ -412,11 +412,12 @@ fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
         several => {
             let judged = several.iter().map(|(job, _)| job.id).collect();
             let code_of = |(job, _): &(JobView, Value)| match job.state {
-                JobState::Succeeded => exit_code_for_shell(job),
                 _ if is_skipped_within(job, &judged) => exit::SUCCESS,
-                JobState::Failed | JobState::Cancelled | JobState::Pending | JobState::Running => exit::FAILED,
+                JobState::Succeeded | JobState::Cancelled => exit_code_for_shell(job),
+                JobState::Failed | JobState::Pending | JobState::Running => exit::FAILED,
             };
-            several.iter().map(code_of).fold(exit::SUCCESS, exit::combined)
+            // A failure outranks a cancel, which it may have caused. A cancel outranks an incomplete result.
+            several.iter().map(code_of).max_by_key(|code| (*code == exit::FAILED, *code)).unwrap_or(exit::SUCCESS)
         }
     }
 }
