@@ -154,6 +154,7 @@ fn of_outage(job: &IndexedJob) -> Option<AttentionView> {
         Outage::Down => ("is down", "explain"),
         Outage::DownAfterCrashes => ("is down, and keeps crashing", "logs"),
         Outage::KeepsCrashing => ("keeps crashing", "logs"),
+        Outage::KeepsRestarting => ("keeps starting again", "job"),
     };
     Some(AttentionView {
         kind: Word::Known(AttentionKind::Warning),
@@ -491,6 +492,22 @@ mod tests {
         let text = "The service `web` keeps crashing: exit code 0 | flockwork logs 00000001";
         assert_eq!(entry(&record, Timestamp(9)).unwrap(), text);
         assert_eq!(entry(&record, Timestamp(5) + flockwork_model::job::STABLE_TIME), None);
+    }
+
+    #[test]
+    fn service_that_has_lost_its_nodes_has_not_crashed() {
+        let entry = |record: &Job| of_outage(&IndexedJob::new(record, &ClusterView::new(), Timestamp(9))).unwrap().text;
+        let mut record = job(ObjectId(1 << 96), "web", None);
+        Arc::make_mut(&mut record.submission).spec.restart = true;
+        for claim in [10, 20, 30] {
+            record.claim(dot(claim), ME, Timestamp(4));
+            let claimed = AttemptOutcome::clone(&record.attempts[&dot(claim)].outcome);
+            record.advance(dot(claim), AttemptOutcome { phase: Phase::Lost, dot: dot(claim + 1), ..claimed });
+        }
+        assert_eq!(entry(&record), "The service `web` is down: it was lost with its node");
+        record.claim(dot(40), ME, Timestamp(5));
+        record.start(dot(41), dot(40), Timestamp(5));
+        assert_eq!(entry(&record), "The service `web` keeps starting again: it was lost with its node");
     }
 
     #[test]

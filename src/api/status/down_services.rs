@@ -12,10 +12,12 @@ const MIN_CRASHES_IN_A_ROW: u32 = 3;
 pub(super) enum Outage {
     /// It waits for its next attempt.
     Down,
-    /// It waits, and its last attempts have all ended soon.
+    /// It waits, and its last attempts have all crashed soon.
     DownAfterCrashes,
-    /// It runs at the moment, but its last attempts have all ended soon.
+    /// It runs at the moment, but its last attempts have all crashed soon.
     KeepsCrashing,
+    /// It runs at the moment, but its last attempts have all ended soon, and some or all were lost with their nodes.
+    KeepsRestarting,
 }
 
 impl Outage {
@@ -24,13 +26,17 @@ impl Outage {
         if !record.spec().is_service() || record.attempts.is_empty() || record.is_held() || record.stop.is_some() {
             return None;
         }
-        let keeps_crashing = record.failures_in_a_row() >= MIN_CRASHES_IN_A_ROW;
+        let crashes = record.recent_attempts().filter(|attempt| attempt.phase() == Phase::Failed);
+        let keeps_crashing = crashes.count() >= MIN_CRASHES_IN_A_ROW as usize;
+        // This count includes the lost attempts.
+        let keeps_ending = record.failures_in_a_row() >= MIN_CRASHES_IN_A_ROW;
         let started_at = record.current_attempt().and_then(|(_, attempt)| attempt.started_at);
         let is_stable = started_at.is_some_and(|at| now.since(at) >= STABLE_TIME);
         match record.state() {
             JobState::Pending if keeps_crashing => Some(Self::DownAfterCrashes),
             JobState::Pending => Some(Self::Down),
             JobState::Running if keeps_crashing && !is_stable => Some(Self::KeepsCrashing),
+            JobState::Running if keeps_ending && !is_stable => Some(Self::KeepsRestarting),
             JobState::Running | JobState::Succeeded | JobState::Failed | JobState::Cancelled => None,
         }
     }
