@@ -6,6 +6,7 @@
 //! - When the counter rises, the kill is blamed on the largest process that has just vanished. If another one of similar size
 //!   has vanished too, both pods are victims, because a needless start costs less than a wrong result.
 //! - Otherwise the kill stays *unexplained*. It then explains one pod that ends by SIGKILL, or with a peak that no sample saw.
+//!   Until then, each pod with child processes is incomplete, because its high `oom_score_adj` also draws the kill to a small one.
 //!
 //! Memory can run out between two regular samples, so all pods take another one whenever the free memory has fallen.
 
@@ -242,7 +243,9 @@ pub(super) fn judge_end(core: &Arc<Core>, pod: &Pod, end: PodEnd) -> PodEnd {
     // The counter of a whole machine also has the kills at the limits of other programs.
     if has_unexplained_kill && watch.kills.is_of_cgroup() && matches!(end, PodEnd::Exited(_)) {
         let text = "the kernel killed an unknown process to free memory, so its result may be incomplete";
-        pod.add_note(Note::new(NoteKind::UnexplainedKill, text));
+        // The exit status shows the kill of a first process, but a pipeline hides that of a child.
+        let had_children = samples.had_children.load(Ordering::Relaxed);
+        pod.add_note(Note::new(if had_children { NoteKind::PossibleVictim } else { NoteKind::UnexplainedKill }, text));
     }
     end
 }

@@ -10,7 +10,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -39,6 +39,8 @@ pub(super) const MIN_LARGE_BYTES: u64 = 16 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct MemorySamples {
     pub(crate) peak_bytes: AtomicU64,
+    /// Whether a sample has seen more than one process.
+    pub(super) had_children: AtomicBool,
     /// Stays empty if the pod has its own counter of kills.
     pub(super) large: Mutex<Vec<LargeProcess>>,
     /// Present if it has one.
@@ -106,6 +108,7 @@ impl MemorySamples {
     /// Blocks briefly.
     fn add(&self, core: &Arc<Core>, pod: &Pod, tree: &TreeUse) {
         self.peak_bytes.fetch_max(tree.memory_bytes.max(tree.single_peak_bytes), Ordering::Relaxed);
+        self.had_children.fetch_or(tree.has_children, Ordering::Relaxed);
         // A process that is missing from this sample may have been killed, so the earlier list must be judged first.
         oom_kills::is_victim(core, pod);
         if !self.has_own_counter() {
@@ -154,6 +157,7 @@ struct TreeUse {
     /// The processor time so far, if the sample includes it.
     cpu_ms: Option<u64>,
     large: Vec<LargeProcess>,
+    has_children: bool,
 }
 
 /// Lists a process and its descendants, each with its threads. Ends after `left` processes and threads. Blocks.
@@ -194,7 +198,13 @@ fn use_of_tree(leader: Pid, members: Vec<Pid>, with_cpu: bool) -> TreeUse {
         }
     }
     let cpu_ms = with_cpu.then(|| ticks * 1_000 / rustix::param::clock_ticks_per_second());
-    TreeUse { memory_bytes: private + shared, single_peak_bytes: single_peak, cpu_ms, large }
+    TreeUse {
+        memory_bytes: private + shared,
+        single_peak_bytes: single_peak,
+        cpu_ms,
+        large,
+        has_children: seen.len() > 1,
+    }
 }
 
 #[cfg(test)]

@@ -81,6 +81,28 @@ async fn kill_of_a_detached_process_fails_its_job() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn unexplained_kill_makes_only_a_job_with_child_processes_incomplete() {
+    let Some(machine) = SmallMachine::new() else { return skip(NEEDS_CGROUP) };
+    let (mut cluster, dir) = machine.node("").await;
+    let go = dir.path().join("go");
+    let program = format!("perl -e '$| = 1; sleep 1; print qq(up\\n); sleep 1 until -e q({})'", go.display());
+    let mut pipeline = cluster.begin(&[0], &["run", "--", "sh", "-c", &format!("{program} | cat")]);
+    let mut single = cluster.begin(&[0], &["run", "--", "sh", "-c", &format!("exec {program}")]);
+    assert_eq!((pipeline.line().await.trim(), single.line().await.trim()), ("up", "up"));
+    // With the score of the jobs, the other program is the one that dies, and the node cannot tell that from a small child.
+    machine.run("echo 1000 >/proc/self/oom_score_adj; exec perl -e '$x = 1; $x x= 900e6'").await;
+    // The node has looked at the counter by the end of this job.
+    cluster.flockwork(&[0], &["run", "--", "false"]).await;
+    fs::write(go, "").unwrap();
+    for (job, code) in [(pipeline, 125), (single, 0)] {
+        let ended = job.finish().await;
+        assert!(ended.code == Some(code) && ended.err.contains("killed an unknown process"), "{ended:?}");
+    }
+    cluster.leave(0).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn victim_of_its_own_limit_is_not_reused() {
     let cluster = Cluster::of(1).await;
     if !enforces_limits(&cluster).await {

@@ -44,6 +44,12 @@ impl SmallMachine {
     pub async fn node(&self, wrapper: &str) -> (Cluster, TempDir) {
         node_behind(&format!("echo $$ > {}/cgroup.procs; exec {wrapper}", self.0.display())).await
     }
+
+    /// Runs a script on the machine that is no job.
+    pub async fn run(&self, script: &str) {
+        let script = format!("echo $$ > {}/cgroup.procs || exit; {script}", self.0.display());
+        tokio::process::Command::new("sh").args(["-c", &script]).status().await.unwrap();
+    }
 }
 
 impl Drop for SmallMachine {

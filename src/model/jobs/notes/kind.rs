@@ -55,6 +55,8 @@ pub enum NoteKind {
     ReplacedFiles,
     /// The job, or one of its tasks or steps, has succeeded twice, and the files of the success that does not count were read.
     ReplacedResult,
+    /// The kernel has killed an unknown process on the node, and the job had child processes whose death it may have missed.
+    PossibleVictim,
 
     /// The node lacks the directory of the submit, so the job ran in an empty one.
     MissingDirectory,
@@ -131,7 +133,8 @@ impl NoteKind {
             | Self::FilesAbove
             | Self::StaleFiles
             | Self::ReplacedFiles
-            | Self::ReplacedResult => Meaning::Loss,
+            | Self::ReplacedResult
+            | Self::PossibleVictim => Meaning::Loss,
             Self::MissingDirectory
             | Self::KilledProcesses
             | Self::NoMatch
