@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
+use tokio::io::AsyncReadExt;
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, with_rights_of};
@@ -425,7 +426,7 @@ pub(super) fn modified(file: &Metadata) -> i64 {
 enum Opened {
     NoOutput,
     Unchanged(File),
-    /// A large file has no `content`. `is_settled` says that each further change gives it a new version.
+    /// A large or busy file has no `content`. `is_settled` says that each further change gives it a new version.
     Changed {
         file: File,
         found: Box<Metadata>,
@@ -478,7 +479,7 @@ async fn store_file(
                     != FileVersion::of(&found)
                 && !has_only_grown(file.try_clone()?, found.len(), stored).await?
             {
-                return Err(has_changed().into());
+                return Err(NotStored::lasting("it changed while it was read"));
             }
             stored
         }
@@ -497,18 +498,20 @@ async fn store_file(
     Ok(Some(known))
 }
 
-/// Reads a small file at once, so that even a busy log has a whole version. Blocks.
+/// Reads a small file at once, so that it has a whole version even if the job often rewrites it. Blocks.
 fn begin_read(mut file: File, is_running: bool) -> io::Result<Opened> {
     if is_running {
         // A write to a mapped page changes the time stamps only if the page was clean.
         let _ = file.sync_data();
         std::thread::sleep(time_until_settled(&file.metadata()?).min(STAMP_TICK));
     }
-    for _ in 0..MAX_READS {
+    let mut reads = 0;
+    loop {
         let found = Box::new(file.metadata()?);
         let is_settled = !is_running || time_until_settled(&found).is_zero();
         file.rewind()?;
-        if found.len() > PIECE_BYTES as u64 {
+        // A file that changes during each read may only grow, like a large one.
+        if found.len() > PIECE_BYTES as u64 || reads == MAX_READS {
             return Ok(Opened::Changed { file, found, content: None, is_settled });
         }
         let mut content = Vec::with_capacity(found.len() as usize);
@@ -516,8 +519,8 @@ fn begin_read(mut file: File, is_running: bool) -> io::Result<Opened> {
         if !is_running || FileVersion::of(&file.metadata()?) == FileVersion::of(&found) {
             return Ok(Opened::Changed { file, found, content: Some(content), is_settled });
         }
+        reads += 1;
     }
-    Err(has_changed())
 }
 
 /// Whether a file that had `length` bytes is longer now, and still begins with the `stored` content.
@@ -529,10 +532,6 @@ async fn has_only_grown(mut file: File, length: u64, stored: FileRef) -> io::Res
     with_rights_of(None, check).await
 }
 
-fn has_changed() -> io::Error {
-    io::Error::other("it changed while it was read")
-}
-
 fn time_until_settled(file: &Metadata) -> Duration {
     FileVersion::of(file).time_until_settled(SystemTime::now())
 }
@@ -542,7 +541,8 @@ async fn store_content(store: &dyn FileStore, pod: &Pod, file: File) -> Result<F
     let found = file.metadata().await?;
     check_size(&found)?;
     let _room = pod.outputs.window.get_or_init(Window::default).clone().enter(found.len()).await;
-    Ok(store.store(Box::new(file)).await?)
+    // A read that went on behind the end of a growing file would put a short piece into its middle.
+    Ok(store.store(Box::new(file.take(found.len()))).await?)
 }
 
 /// Refuses a file that is too large before it is read: a file with holes can have any size.

@@ -262,6 +262,25 @@ async fn checkpoint_reads_only_changed_files_and_outlasts_one_that_cannot_be_sto
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn checkpoint_stores_a_file_that_grows_all_the_time() {
+    let cluster = Cluster::of(1).await;
+    // The node reads a file of one piece in another way than a longer one.
+    for size in ["3M", "6M"] {
+        let script = format!(
+            r#"echo old >record; echo 1 | flockwork pod checkpoint -; head -c {size} /dev/zero >>record; echo new >>record
+            perl -e '$| = 1; while (print "row\n") {{ select undef, undef, undef, .0001 }}' >>record &
+            until grep -q row record; do sleep .1; done
+            echo 2 | flockwork pod checkpoint -; flockwork pod progress 1; wait"#
+        );
+        let id = cluster.submit(0, json!({"command": ["sh", "-ec", script], "files_out": ["record"]})).await;
+        cluster.job_where(0, &id, |job| job["progress"].is_object()).await;
+        let read = format!("flockwork fetch {id} --attempt 1 >&2; flockwork cancel {id} >&2; grep -c new record");
+        assert_eq!(Desk::at(&cluster).shell(&read).await.success(), "1\n", "{size}");
+    }
+}
+
+#[tokio::test]
 #[ignore = ".ci/long"]
 async fn exit_waits_for_readers_of_pipes_and_a_stop_for_other_process_groups() {
     let cluster = Cluster::of(1).await;
