@@ -164,13 +164,25 @@ impl Status {
 
     /// A bit for each ignored signal. The lowest one is for signal 1.
     pub(crate) fn ignored_signals(&self) -> Option<u64> {
-        u64::from_str_radix(self.field("SigIgn:")?, 16).ok()
+        self.signals("SigIgn:")
+    }
+
+    fn signals(&self, label: &str) -> Option<u64> {
+        u64::from_str_radix(self.field(label)?, 16).ok()
     }
 
     /// Whether the process handles or ignores a signal.
     pub fn survives(&self, signal: Signal) -> bool {
-        let handled = self.field("SigCgt:").and_then(|mask| u64::from_str_radix(mask, 16).ok());
-        (handled.unwrap_or(0) | self.ignored_signals().unwrap_or(0)) >> (signal.as_raw() - 1) & 1 == 1
+        self.has_signal("SigCgt:", signal) || self.has_signal("SigIgn:", signal)
+    }
+
+    /// Whether the process blocks the signal and has no handler for it, as for `signalfd`.
+    pub fn awaits(&self, signal: Signal) -> bool {
+        self.has_signal("SigBlk:", signal) && !self.survives(signal)
+    }
+
+    fn has_signal(&self, label: &str, signal: Signal) -> bool {
+        self.signals(label).unwrap_or(0) >> (signal.as_raw() - 1) & 1 == 1
     }
 
     pub fn real_user(&self) -> Option<u32> {

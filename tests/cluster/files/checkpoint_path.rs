@@ -125,6 +125,39 @@ async fn deleted_files_stay_deleted() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn script_notices_the_exit_of_its_child_right_after_a_pause() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    // Files come and go until the shell has been paused.
+    let script = "trap 'sleep .01; exit' CONT; echo 1 >state; while :; do touch token; rm token; done";
+    fs::write(desk.path("job"), script).unwrap();
+    let id = desk.shell("flockwork submit --sync --checkpoint state -- script -qec 'sh job' /dev/null").await.success();
+    assert_eq!(cluster.ended(0, id.trim()).await["state"], "succeeded");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn parent_that_stops_itself_after_a_pause_is_continued() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    // Files come and go until the child has been paused.
+    let python = "import os, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD, signal.SIGCONT])
+if os.fork():
+    signal.sigwait([signal.SIGCHLD])
+    os.kill(os.getpid(), signal.SIGSTOP)
+    os.wait()
+else:
+    open('state', 'w').write('saved')
+    while signal.SIGCONT not in signal.sigpending():
+        os.mknod('token'); os.remove('token')";
+    fs::write(desk.path("parent.py"), python).unwrap();
+    let id = desk.shell("flockwork submit --sync --checkpoint state -- python3 parent.py").await.success();
+    assert_eq!(cluster.ended(0, id.trim()).await["state"], "succeeded");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn saved_absolute_paths_lead_to_the_present_directory() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);

@@ -205,6 +205,8 @@ struct State {
     work: Duration,
     next_save_at: Option<Instant>,
     next_review_at: Option<Instant>,
+    /// The lock that each [`Pause`] holds.
+    pause_turn: Arc<tokio::sync::Mutex<()>>,
     has_failed_save: bool,
     has_ended: bool,
     obstructed_since: Option<Instant>,
@@ -405,9 +407,10 @@ impl Saver<'_> {
                 Ok(_) | Err(Obstacle::Changing) => {}
                 Err(obstacle) => return Err(obstacle),
             }
+            let turn = Arc::clone(&self.state.pause_turn).lock_owned().await;
             let (mut processes, gate) = (processes_of(core, pod, self.key), Arc::clone(&core.gate).read_owned().await);
             let stops_heartbeat_timeout = pod.session.begin_wait();
-            let begun = spawn_blocking(move || Pause::begin(&mut processes, gate)).await;
+            let begun = spawn_blocking(move || Pause::begin(&mut processes, gate, turn)).await;
             pause = begun.ok().map(|pause| (pause, stops_heartbeat_timeout));
         }
         let copied = {

@@ -7,10 +7,12 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, test_kill_process};
-use tokio::sync::OwnedRwLockReadGuard;
+use tokio::sync::{Mutex, OwnedMutexGuard, OwnedRwLockReadGuard};
+use tokio::time::sleep;
 
 use super::listing::Entry;
 use crate::launch::account::Rights;
@@ -108,6 +110,9 @@ fn appends(descriptor: &Path) -> bool {
 /// The processes of a job rest until this value is dropped.
 ///
 /// A shell with job control takes a stopped child for ended. So parents stop before their children, and continue after them.
+///
+/// No order hides the stop from a process that [awaits SIGCHLD](awaits_children), such as `script`, which then stops itself. It
+/// goes last and continues first. Otherwise the pending SIGCHLD of the stop could swallow that of its child's exit.
 #[derive(Debug)]
 pub(super) struct Pause {
     stopped: Vec<Process>,
@@ -115,12 +120,18 @@ pub(super) struct Pause {
     pub(super) is_complete: bool,
     /// The next binary of a restarted node would not continue the processes.
     _delays_restart: OwnedRwLockReadGuard<()>,
+    /// Keeps the [`continue_parents`] of an earlier pause from ending this one.
+    turn: OwnedMutexGuard<()>,
 }
 
 impl Pause {
     /// Blocks.
-    pub(super) fn begin(processes: &mut PodProcesses, gate: OwnedRwLockReadGuard<()>) -> Self {
-        let mut pause = Self { stopped: Vec::new(), is_complete: false, _delays_restart: gate };
+    pub(super) fn begin(
+        processes: &mut PodProcesses,
+        gate: OwnedRwLockReadGuard<()>,
+        turn: OwnedMutexGuard<()>,
+    ) -> Self {
+        let mut pause = Self { stopped: Vec::new(), is_complete: false, _delays_restart: gate, turn };
         let deadline = Instant::now() + STOP_TIMEOUT;
         // A process may start another one before it stops, so the search is repeated.
         while Instant::now() < deadline {
@@ -132,7 +143,10 @@ impl Pause {
                 pause.is_complete = has_any;
                 break;
             }
-            if !pause.stop(running, deadline) {
+            let last = running.extract_if(.., |process| awaits_children(process)).collect();
+            let have_stopped = pause.stop(running, deadline);
+            // Even after a failure, the last ones must be among those to continue.
+            if !pause.stop(last, deadline) || !have_stopped {
                 break;
             }
         }
@@ -167,6 +181,24 @@ impl Drop for Pause {
     fn drop(&mut self) {
         for process in self.stopped.iter().rev() {
             process.signal(&[Signal::CONT]);
+        }
+        let parents = self.stopped.extract_if(.., |process| awaits_children(process)).collect();
+        tokio::spawn(continue_parents(parents, Arc::clone(OwnedMutexGuard::mutex(&self.turn))));
+    }
+}
+
+fn awaits_children(process: &Process) -> bool {
+    Status::of(process.id).is_some_and(|status| status.awaits(Signal::CHILD))
+}
+
+/// Continues the parents that answer the stop of their child only after the pause, as on a busy machine.
+async fn continue_parents(parents: Vec<Process>, turn: Arc<Mutex<()>>) {
+    // The waits double, and take 8 seconds together.
+    for step in 0..13 {
+        sleep(Duration::from_millis(1 << step)).await;
+        let _turn = turn.lock().await;
+        for parent in parents.iter().filter(|parent| rests(parent.id)) {
+            parent.signal(&[Signal::CONT]);
         }
     }
 }
