@@ -144,6 +144,13 @@ impl Selection {
                 return Ok(Selected { contents: checkpoint_tree(app, job).await?.into(), ..Selected::default() });
             }
         };
+        // Without `sync`, a save also has files that the job was not asked to keep.
+        let without_end =
+            job.attempts.values().filter(|attempt| attempt.has_whole_directory && attempt.files.is_none());
+        if !job.spec().sync && without_end.flat_map(|attempt| attempt.file_layers()).any(|save| layers.contains(&save))
+        {
+            check_access(job)?;
+        }
         Selected::of_layers(app, layers, notes).await
     }
 }

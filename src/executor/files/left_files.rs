@@ -170,49 +170,48 @@ pub(crate) async fn keep_in(
 }
 
 /// Removes the unchanged inputs, the environments and the caches. Returns the paths of the remaining files.
-async fn prune(pod: &Arc<Pod>, work_dir: PathBuf) -> io::Result<Vec<String>> {
-    let ended = Arc::clone(pod);
+async fn prune(pod: &Pod, work_dir: PathBuf) -> io::Result<Vec<String>> {
+    let Some((own, mut found)) = find_written(pod, work_dir).await? else { return Ok(Vec::new()) };
+    found.directories.clear();
+    let mut files: Vec<String> = found.paths().cloned().collect();
+    if let Some(reason) = found.bad_name {
+        // The search does not return such a path, so everything must stay.
+        files.push(reason);
+    } else if !files.is_empty() {
+        let needed = files.iter().map(|path| own.join(path)).collect();
+        let remove = move || {
+            unstored::remove_all_but(&own, &needed);
+            Ok(())
+        };
+        with_rights_of(pod.sandbox.rights(), remove).await?;
+    }
+    Ok(files)
+}
+
+/// Returns the job's own directory and the changes in it, unless the node has not listed the inputs before the start.
+pub(super) async fn find_written(pod: &Pod, work_dir: PathBuf) -> io::Result<Option<(PathBuf, Outputs)>> {
+    let Some(own) = pod.facts.cwd.get().cloned() else { return Ok(None) };
     let view = View::with_work_dir(pod, work_dir.clone());
-    let Some((own, snapshot)) = spawn_blocking(move || snapshot_of(&ended, &work_dir)).await?? else {
-        return Ok(Vec::new());
+    let mut snapshot = match spawn_blocking(move || Snapshot::read(&work_dir)).await? {
+        Ok(snapshot) => snapshot,
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        Err(_) if pod.spec().has_input_files() => return Ok(None),
+        Err(_) => Snapshot::default(),
     };
+    // A save must be quick, and a write to shared data fails its attempt anyway.
+    let trusts_data = pod.has_intact_data.load(Ordering::Relaxed) || pod.spec().checkpoint.is_some();
     // flockwork itself writes these: the script of a hook, and the state of a job from `sbatch`.
     let our_files: BTreeSet<String> = pod.spec().hook_scripts.keys().cloned().chain([".slurm".to_owned()]).collect();
-    let prune = move || {
+    let find = move || {
+        if trusts_data {
+            snapshot.skip_unchanged_links(&own);
+        }
         let mut found = Outputs::default();
         snapshot.find_changes(&own, &view, &mut found, &CancellationToken::new())?;
         found.retain(|path| !is_within(path, &our_files));
-        found.directories.clear();
-        let mut files: Vec<String> = found.paths().cloned().collect();
-        if let Some(reason) = found.bad_name {
-            // The search does not return such a path, so everything must stay.
-            files.push(reason);
-        } else if !files.is_empty() {
-            unstored::remove_all_but(&own, &files.iter().map(|path| own.join(path)).collect());
-        }
-        Ok(files)
+        Ok(Some((own, found)))
     };
-    with_rights_of(pod.sandbox.rights(), prune).await
-}
-
-/// The job's own directory and its state before the start, unless there is nothing to compare. Blocks.
-fn snapshot_of(pod: &Pod, work_dir: &Path) -> io::Result<Option<(PathBuf, Snapshot)>> {
-    let Some(own) = pod.facts.cwd.get().cloned() else { return Ok(None) };
-    if entries_of(&own).next().is_none() {
-        return Ok(None);
-    }
-    match Snapshot::read(work_dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            Ok((!pod.spec().has_input_files()).then(|| (own, Snapshot::default())))
-        }
-        read => {
-            let mut snapshot = read?;
-            if pod.has_intact_data.load(Ordering::Relaxed) {
-                snapshot.skip_unchanged_links(&own);
-            }
-            Ok(Some((own, snapshot)))
-        }
-    }
+    with_rights_of(pod.sandbox.rights(), find).await
 }
 
 /// Moves the job's own directory out of its work directory, which can then be removed as usual. Blocks.

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::checkpoint_path::scratch;
 use super::outputs::{Collected, NotStored, Occasion, SavedFiles};
 use crate::Executor;
 use crate::PodEvents;
@@ -95,6 +96,7 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
         // Rank 0 gives up its save for any note, but no attempt could store a pipe or a socket.
         if pod.spec().checkpoint.is_some() && wanted_for == FilesFor::Checkpoint {
             collected.notes.retain(|note| note.kind == NoteKind::StaleFiles);
+            scratch::mark_files_of_rank(pod, &mut collected.contents.tree).await;
         }
         if let Err(error) = opened {
             collected.notes.push(Note::new(NoteKind::StaleFiles, error.reason));

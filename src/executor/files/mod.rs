@@ -221,7 +221,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
             write_software(core, &**files, pod, JobInputs::of_attempt(start, &bytes), software.files, &work_dir)
                 .await?;
         }
-        let needs_snapshot = spec.sync || spec.files_out.is_empty() && !is_for_worker;
+        let needs_snapshot = spec.sync || spec.checkpoint.is_some() || spec.files_out.is_empty() && !is_for_worker;
         let listed = list_inputs(spec, inputs, &work_dir, needs_snapshot).await;
         work_dir.listing =
             listed.map_err(|error| node_cannot_start(&format!("the inputs cannot be listed: {error}")))?;

@@ -42,7 +42,7 @@ static MATCHES_ALL: LazyLock<RegexSet> =
     LazyLock::new(|| patterns_of(&[EVERYTHING.to_owned()]).expect("the pattern is a valid constant"));
 
 /// The result of a search.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Outputs {
     /// Regular files, and links that are stored as the files to which they lead.
     pub(super) files: Vec<(String, Links)>,

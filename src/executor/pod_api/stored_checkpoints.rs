@@ -167,19 +167,18 @@ impl PodSession {
     }
 
     /// Saves the checkpoint that `store` writes, with the directory that belongs to it. The error is for people.
-    pub(crate) async fn save_for_pod<F>(&self, store: impl FnOnce(Arc<dyn FileStore>) -> F) -> Result<(), String>
+    pub(crate) async fn save_for_pod<F>(&self, store: impl FnOnce(Arc<dyn FileStore>) -> F) -> Result<(), NotStored>
     where
         F: Future<Output = Result<(StoredCheckpoint, Option<(FileRef, Save)>), NotStored>>,
     {
         let saving = async {
             let save = self.saves.open(self.key);
-            let files = self.shared.uploads.store(save.purpose()).map_err(|error| error.message)?;
-            let stored = store(Arc::clone(&files)).await.inspect_err(|_| save.abandon_unless(|| false));
-            let (stored, directory) = stored.map_err(|error| error.reason)?;
+            let files = self.shared.uploads.store(save.purpose()).map_err(|error| NotStored::lasting(error.message))?;
+            let (stored, directory) = store(Arc::clone(&files)).await.inspect_err(|_| save.abandon_unless(|| false))?;
             self.check_copies(&*files);
-            self.save_stored(stored, directory).await.map(drop).map_err(|error| error.message)
+            self.save_stored(stored, directory).await.map(drop).map_err(|error| NotStored::lasting(error.message))
         };
-        self.revoked.run_until_cancelled(saving).await.unwrap_or_else(|| Err(ReportError::Stale.to_string()))
+        self.revoked.run_until_cancelled(saving).await.unwrap_or_else(|| Err(NotStored::lasting(ReportError::Stale)))
     }
 
     async fn save_stored(

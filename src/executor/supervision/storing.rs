@@ -14,6 +14,7 @@ use crate::Executor;
 use crate::caches::files::outputs::OutputCacher;
 use crate::context::Core;
 use crate::drivers::foreign_files;
+use crate::files::checkpoint_path::scratch;
 use crate::files::outputs::{Collected, NotStored, Occasion, SavedFiles};
 use crate::files::progress;
 use crate::files::unstored::{self, Stage};
@@ -190,6 +191,7 @@ async fn try_to_store(
         collected.add_result_and_log(&*store, pod).await?;
         if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
             rank.add_left_files(&mut collected, &**cluster).await?;
+            scratch::mark_files_of_rank(pod, &mut collected.contents.tree).await;
         }
         if collected.contents.tree.entries() == 0 && !has_checkpoint_files(pod) {
             return Ok(SavedFiles { directory: None, notes: collected.notes });

@@ -178,6 +178,10 @@ impl Job {
     pub fn left_files(&self) -> FileLayers {
         match self.attempt_with_files() {
             Some(attempt) if attempt.is_live() => FileLayers::default(),
+            // The saves of such a job only serve its next attempt.
+            Some(attempt) if self.spec().checkpoint.is_some() && !self.spec().keeps_files() => {
+                FileLayers { finished: Vec::from_iter(attempt.files), leftovers: Vec::new() }
+            }
             last => self.layers_up_to(last, true),
         }
     }

@@ -7,6 +7,7 @@ use rustix::process::{Pid, Signal};
 use super::Desk;
 use crate::cluster::{Cluster, text};
 use crate::docker::{Docker, IMAGE};
+use crate::faults::disks::TinyDisk;
 use crate::{eventually, seconds};
 
 /// A shell function that returns when the cluster has a checkpoint of this job.
@@ -121,6 +122,98 @@ async fn deleted_files_stay_deleted() {
     let found =
         after_second_attempt("mkdir inbox; touch inbox/a inbox/b", "state", script, "xargs <found; echo *").await;
     assert_eq!(found, "done: a inbox: b\ndone found inbox job state\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn files_that_the_job_does_not_keep_are_restored_and_do_not_return() {
+    let cluster = Cluster::of(1).await;
+    let script = "if [ -e state ]; then echo 2 >part-2; cat part-* | tee result; ls todo; rm part-* state; exit; fi
+        echo 1 >part-1; rm todo/a; echo 1 >state; await_save; kill -9 $$";
+    for options in ["--out result", "--project --out result", ""] {
+        let desk = Desk::at(&cluster);
+        let submit = format!("{} --in todo {options} --retries 1 --checkpoint state --wait", submit(&desk, script));
+        let read = "flockwork logs last; flockwork fetch last --to got";
+        let found = desk.shell(&format!("mkdir todo; touch todo/a todo/b; {submit} -- sh job >&2; {read}")).await;
+        assert_eq!(found.success(), "1\n2\nb\ngot/result\n", "{options}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn save_without_its_scratch_files_makes_all_later_attempts_incomplete() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "case $FLOCKWORK_ATTEMPT in 1) truncate -s 1025M part; touch result;; 3) exec ls -A;; esac
+        echo $FLOCKWORK_ATTEMPT >state; exit 1";
+    let submit = format!("{} --out result --checkpoint state", submit(&desk, script));
+    let continued = desk.shell(&format!("{submit} --retries 2 --wait -- sh job")).await;
+    assert!(continued.code == Some(125) && continued.err.contains("continued from a checkpoint"), "{continued:?}");
+    assert_eq!(desk.shell("flockwork logs last").await.success(), "job\nresult\nstate\n");
+    let unbroken = "truncate -s 1025M part; touch result; echo 1 >state";
+    desk.shell(&format!("{submit} --wait -- sh -c '{unbroken}'")).await.success();
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn only_the_submitter_reads_a_save_with_files_that_the_job_does_not_keep() {
+    let cluster = Cluster::of(1).await;
+    let script = "bo=$(flockwork token create bo --role submit -o id)
+        id=$(flockwork submit --checkpoint state -- sh -c 'touch private state; exec sleep 1000')
+        until flockwork job $id | grep -q ^checkpoint; do sleep .2; done
+        flockwork cancel $id >&2; flockwork wait $id >&2 || true
+        FLOCKWORK_TOKEN=$bo flockwork fetch $id --attempt 1 >&2 || true; echo *
+        flockwork fetch $id --attempt 1 >&2; echo *";
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "*\nprivate state\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn scratch_file_of_another_rank_makes_the_next_attempt_incomplete() {
+    let cluster = Cluster::of(2).await;
+    // The first job is saved while it runs, and the second at its end.
+    for wait in ["await_save", "true"] {
+        let desk = Desk::at(&cluster);
+        let script = format!(
+            "touch result; [ -e state ] && exec touch part
+            if [ $FLOCKWORK_RANK = 1 ]; then touch part; echo ready; sleep 1000; fi
+            until flockwork logs $FLOCKWORK_JOB_ID --addr $ADDRESS | grep -q ready; do sleep .2; done
+            echo 1 >state; {wait}; exit 1"
+        );
+        let submit = format!("{} --nodes 2 --retries 1 --out result --checkpoint state", submit(&desk, &script));
+        let ran = desk.shell(&format!("{submit} --wait -- sh job")).await;
+        assert!(ran.code == Some(125) && ran.err.contains("rank 1: it continued"), "{wait}: {ran:?}");
+        let fetched = desk.shell("flockwork fetch last rank-1 >&2 || true; ls -A rank-1").await;
+        assert_eq!(fetched.success(), "result\n");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn copy_that_does_not_fit_is_not_made_and_the_waiting_command_says_so() {
+    let mut cluster = Cluster::of(1).await;
+    let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
+    let script = "head -c 40M /dev/zero >large; echo 1 >state; sleep 1000";
+    let mut waiting =
+        cluster.begin(&[0], &["run", "--out", "large", "--checkpoint", "state", "--", "sh", "-c", script]);
+    waiting.wait_for_message("no checkpoint protects it, because `state` cannot be saved: the node's disk").await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn scratch_files_that_do_not_fit_are_left_out() {
+    let mut cluster = Cluster::of(1).await;
+    let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
+    // The first job is saved while it runs, and the second at its end.
+    for wait in ["await_save", "true"] {
+        let desk = Desk::at(&cluster);
+        let script =
+            format!("[ -e state ] && exec ls; head -c 40M /dev/zero >large; touch result state; {wait}; exit 1");
+        let submit = format!("{} --retries 1 --out result --checkpoint state", submit(&desk, &script));
+        let ran = desk.shell(&format!("{submit} --wait -- sh job")).await;
+        assert!(ran.code == Some(125) && !ran.err.contains("no checkpoint protects"), "{wait}: {ran:?}");
+        assert_eq!(desk.shell("flockwork logs last").await.success(), "job\nresult\nstate\n");
+    }
 }
 
 #[tokio::test]

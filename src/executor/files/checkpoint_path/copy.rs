@@ -1,6 +1,8 @@
 //! Copies the files of one moment to the node's own disk, and from there to the cluster.
 //!
 //! The local copy takes seconds, whereas the program may write again before a slow link is done.
+//!
+//! It takes at most half of the space beyond the disk's reserve, so the job can still write new versions of the same files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -21,6 +23,7 @@ use crate::files::changes::id_of;
 use crate::files::outputs::{STAMP_TICK, USUAL_MODE, check_size};
 use crate::files::window::Window;
 use crate::files::{FileReader, FileStore, MAX_PARALLEL_FILES};
+use flockwork_io::machine::DiskSpace;
 use flockwork_io::private;
 use flockwork_model::file::{DELETED_FILE, FileRef, PIECE_BYTES};
 use flockwork_model::id::ObjectId;
@@ -30,6 +33,9 @@ use flockwork_model::stored::Contents;
 
 /// A large file starts at a multiple of this size, so that a file system with reflinks can share its blocks.
 const BLOCK_BYTES: u64 = 4 << 10;
+
+/// The free space is measured again after so many bytes, because jobs and other copies fill the same disk.
+const STEP_BYTES: u64 = 64 << 20;
 
 /// The files of the last save. A file that was mapped into memory has no entry, because it can change without a sign.
 pub(super) type StoredFiles = BTreeMap<String, (Option<Entry>, FileRef)>;
@@ -78,13 +84,16 @@ impl LocalCopy {
     /// Blocks.
     pub(super) fn copy(&mut self, place: &Place, moment: &Moment, writers: &Writers) -> Result<(), Obstacle> {
         self.is_spoiled = false;
+        let changed = moment.files().filter(|(name, entry)| !self.is_stored(name, entry));
+        let needed: u64 = changed.map(|(_, entry)| entry.stamp.size()).sum();
+        check_space(place, needed.saturating_mul(2).saturating_sub(self.bytes.metadata()?.len()))?;
         // After this pause, each further write gives a file another stamp.
         std::thread::sleep(STAMP_TICK);
         let mut earlier = std::mem::take(&mut self.parts);
         for (name, entry) in moment.files() {
             let is_mapped = writers.of(name, entry).is_some_and(|writer| writer.is_mapped);
             let part = earlier.remove(name).filter(|part| !is_mapped && !part.is_mapped);
-            if !is_mapped && self.stored.get(name).is_some_and(|(stored, _)| *stored == Some(*entry)) {
+            if !is_mapped && self.is_stored(name, entry) {
                 continue;
             }
             let ranges = match part {
@@ -104,10 +113,15 @@ impl LocalCopy {
                 }
                 Ok(None) => _ = self.foreign.insert(name.clone()),
                 Err(error) if error.kind() == ErrorKind::NotFound => self.is_spoiled = true,
+                Err(error) if error.kind() == ErrorKind::StorageFull => return Err(error.into()),
                 Err(error) => return Err(Obstacle::Other(format!("`{name}` cannot be copied: {error}"))),
             }
         }
         Ok(())
+    }
+
+    fn is_stored(&self, name: &str, entry: &Entry) -> bool {
+        self.stored.get(name).is_some_and(|(stored, _)| *stored == Some(*entry))
     }
 
     /// Copies the bytes of a file that `ranges` lack. The error is `NotFound` if this state of the file is gone.
@@ -127,8 +141,12 @@ impl LocalCopy {
         let alignment = if length > PIECE_BYTES as u64 { BLOCK_BYTES } else { 1 };
         let start = bytes.seek(SeekFrom::Start(self.bytes.metadata()?.len().next_multiple_of(alignment)))?;
         file.seek(SeekFrom::Start(known))?;
-        if found.ino() != entry.stamp.inode() || io::copy(&mut file.take(length), &mut bytes)? != length {
-            return Err(ErrorKind::NotFound.into());
+        let mut rest = file.take(length);
+        while rest.limit() > 0 {
+            check_space(place, rest.limit())?;
+            if found.ino() != entry.stamp.inode() || io::copy(&mut rest.by_ref().take(STEP_BYTES), &mut bytes)? == 0 {
+                return Err(ErrorKind::NotFound.into());
+            }
         }
         ranges.push(start..start + length);
         Ok(Some(ranges))
@@ -236,6 +254,14 @@ impl LocalCopy {
         });
         Box::new(StreamReader::new(pieces.boxed()))
     }
+}
+
+/// Checks that the disk of the job has `bytes` free beyond its reserve. Blocks.
+fn check_space(place: &Place, bytes: u64) -> io::Result<()> {
+    if DiskSpace::at(&place.work_dir).room() < bytes {
+        return Err(io::Error::new(ErrorKind::StorageFull, "the node's disk has too little space for a copy"));
+    }
+    Ok(())
 }
 
 struct PartReader<'a> {

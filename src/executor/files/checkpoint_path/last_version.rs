@@ -65,10 +65,13 @@ impl Saver<'_> {
         let pod = self.pod;
         self.state.has_ended = true;
         self.state.spoiled = None;
-        let mut outcome = self.capture_last(end).await;
-        if let Err(obstacle) = self.send().await {
-            outcome = Err(obstacle);
-        }
+        let outcome = loop {
+            let captured = self.capture_last(end).await;
+            match self.send().await.and(captured) {
+                Err(Obstacle::NoSpace(_)) if self.omit_scratch() => {}
+                outcome => break outcome,
+            }
+        };
         let is_success = *end == PodEnd::Exited(Exit::Code(0));
         let text = match outcome {
             Ok(()) | Err(Obstacle::Missing) => {

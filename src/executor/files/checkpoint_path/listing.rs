@@ -1,4 +1,4 @@
-//! Lists the path of `--checkpoint` and the other files that a job keeps, with the job's rights.
+//! Lists the path of `--checkpoint` and the other files that a job has written, with the job's rights.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
@@ -10,10 +10,11 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use super::Obstacle;
+use super::scratch::{self, MAX_SCRATCH_BYTES};
 use crate::files::access::{View, with_rights_of};
 use crate::files::changes::read_clock;
 use crate::files::outputs::{Opener, Stamp, modified, search};
-use crate::files::search::{Links, Outputs, find_all, relative_target};
+use crate::files::search::{EVERYTHING, Links, Outputs, find_all, relative_target};
 use crate::files::work_dirs::WorkDir;
 use crate::launch::account::Rights;
 use crate::pod::Pod;
@@ -64,6 +65,10 @@ pub(super) struct Listing {
 }
 
 impl Listing {
+    fn size(&self) -> u64 {
+        self.files.values().map(|entry| entry.stamp.size()).sum()
+    }
+
     /// Adds the entries that a search has found below `prefix`. Blocks.
     fn add(&mut self, own: &Path, prefix: &str, found: Outputs) -> io::Result<()> {
         for (name, links) in found.files {
@@ -117,7 +122,7 @@ impl Version {
     }
 
     pub(super) fn size(&self) -> u64 {
-        self.listing.files.values().map(|entry| entry.stamp.size()).sum()
+        self.listing.size()
     }
 
     /// The time of the last write, in nanoseconds since 1970.
@@ -151,8 +156,9 @@ impl Version {
 #[derive(Debug, Clone)]
 pub(super) struct Moment {
     pub(super) version: Version,
-    /// The entries that the job would leave now, without its unchanged inputs.
+    /// The entries that the job would leave now, without its unchanged inputs, and its [scratch files](scratch).
     pub(super) kept: Listing,
+    pub(super) lacks_scratch: bool,
     /// Whether a directory has changed during the listing, which may therefore lack a file that was being moved.
     pub(super) may_miss_files: bool,
 }
@@ -168,6 +174,8 @@ impl Moment {
 #[derive(Clone)]
 pub(super) struct Place {
     pub(super) work_dir: PathBuf,
+    /// Whether its moments leave out the scratch files.
+    pub(super) omits_scratch: bool,
     own: PathBuf,
     path: String,
     rights: Option<Rights>,
@@ -181,6 +189,7 @@ impl Place {
         let opener = Arc::new(Opener::new(pod, &own));
         Self {
             work_dir,
+            omits_scratch: false,
             own,
             path: path.to_owned(),
             rights: pod.sandbox.rights().cloned(),
@@ -214,12 +223,46 @@ impl Place {
         // A further directory is `TMPDIR`, which no attempt gets back.
         let found = search(pod).await?.into_iter().next().map(|(_, found)| found).unwrap_or_default();
         let inputs = pod.outputs.inputs.get().cloned().unwrap_or_default();
-        let may_miss_files = found.directory_changed >= begun_at;
+        let is_sync = pod.spec().sync;
+        let changes = if is_sync { None } else { scratch::find_changes(pod).await };
         let list = move |place: &Self| {
-            let kept = place.list_kept(&version, found, &inputs)?;
-            Ok(Moment { version, kept, may_miss_files })
+            let may_miss_files = found.directory_changed >= begun_at;
+            let kept = place.list_kept(&version, found.clone(), &inputs)?;
+            let mut moment = Moment { version, kept, lacks_scratch: !is_sync, may_miss_files };
+            if let Some(changes) = changes {
+                place.add_scratch(&mut moment, found, changes, &inputs, begun_at)?;
+            }
+            Ok(moment)
         };
         self.with_job_rights(list).await
+    }
+
+    /// Adds the `changes` to the outputs that were `found`, unless the scratch files must be left out. Blocks.
+    fn add_scratch(
+        &self,
+        moment: &mut Moment,
+        mut found: Outputs,
+        mut changes: Outputs,
+        inputs: &BTreeMap<String, Stamp>,
+        begun_at: i64,
+    ) -> Result<(), Obstacle> {
+        changes.files.retain(|(name, _)| {
+            !moment.kept.files.contains_key(name) && !moment.version.listing.files.contains_key(name)
+        });
+        let is_readable =
+            changes.bad_name.is_none() && changes.unreadable(&self.own, &[EVERYTHING.to_owned()]).is_empty();
+        if !is_readable || self.omits_scratch && !changes.files.is_empty() {
+            return Ok(());
+        }
+        found.deleted.clone_from(&changes.deleted);
+        found.add(changes);
+        moment.may_miss_files = found.directory_changed >= begun_at;
+        let all = self.list_kept(&moment.version, found, inputs)?;
+        if all.size() <= moment.kept.size() + MAX_SCRATCH_BYTES {
+            moment.kept = all;
+            moment.lacks_scratch = false;
+        }
+        Ok(())
     }
 
     /// `inputs` are those that match `files_out`. Blocks.

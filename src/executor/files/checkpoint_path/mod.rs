@@ -1,6 +1,7 @@
 //! `Saver` stores the directory of a job with `--checkpoint` at one moment, whenever the program has finished that path.
 //!
-//! - A save has the path, the other files that the job keeps, and its deletions. The next attempt starts with them.
+//! - A save has the path, the other files that the job has written, and its deletions. The next attempt starts with them.
+//! - If the [`scratch`] files prevent a save, it is made without them.
 //! - The first try copies while the job runs. If a write spoils it, the job rests during the second one.
 //! - A copy is sent when the job has outlived it by [`SURVIVAL_TIME`], because a killed writer also closes its file.
 //! - After the end of the job, [`last_version`] decides about the last version.
@@ -10,6 +11,7 @@ pub(crate) mod earlier_dirs;
 mod last_version;
 mod listing;
 mod restore;
+pub(crate) mod scratch;
 mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +67,9 @@ const MIN_SAVE_WAIT: Duration = Duration::from_secs(1);
 /// A slow upload causes no longer wait, because the job runs meanwhile.
 const MAX_UPLOAD_WAIT: Duration = Duration::from_secs(150);
 
+/// If scratch files have prevented a save, the next try with them follows no sooner than this.
+const OMISSION_TIME: Duration = Duration::from_mins(10);
+
 /// The user hears of an obstacle that has lasted this long.
 const WARNING_DELAY: Duration = Duration::from_secs(60);
 
@@ -75,6 +80,8 @@ enum Obstacle {
     /// The file with this path in the job's directory is open for writing.
     Open(String),
     Changing,
+    /// The node's disk lacks space for the copy, or the cluster for the save.
+    NoSpace(String),
     Other(String),
     /// The version only has to wait, or the last obstacle has not been tried again.
     Known,
@@ -88,15 +95,19 @@ impl Obstacle {
             Self::Changing | Self::Known => {
                 format!("`{path}` or the files beside it keep changing: they must rest for some seconds after a save")
             }
-            Self::Other(why) => format!("`{path}` cannot be saved: {why}"),
+            Self::NoSpace(why) | Self::Other(why) => format!("`{path}` cannot be saved: {why}"),
         }
     }
 }
 
 impl From<io::Error> for Obstacle {
     fn from(error: io::Error) -> Self {
-        // A file that was listed a moment ago has been replaced.
-        if error.kind() == io::ErrorKind::NotFound { Self::Changing } else { Self::Other(error.to_string()) }
+        match error.kind() {
+            // A file that was listed a moment ago has been replaced.
+            io::ErrorKind::NotFound => Self::Changing,
+            io::ErrorKind::StorageFull => Self::NoSpace(error.to_string()),
+            _ => Self::Other(error.to_string()),
+        }
     }
 }
 
@@ -128,6 +139,10 @@ pub(crate) async fn note_sigterm(core: &Core, pod: &Pod, key: AttemptKey, termin
     }
 }
 
+fn is_follower(pod: &Pod) -> bool {
+    pod.session.rank.get().is_some_and(|rank| rank.number > 0)
+}
+
 fn processes_of(core: &Core, pod: &Pod, key: AttemptKey) -> PodProcesses {
     PodProcesses::of(pod.entrance.first_process(), PodMarker { origin: core.origin.clone(), key })
 }
@@ -147,7 +162,7 @@ pub(crate) async fn save_beside(
     path: &str,
     running: impl Future<Output = PodEnd>,
 ) -> PodEnd {
-    if pod.session.rank.get().is_some_and(|rank| rank.number > 0) {
+    if is_follower(pod) {
         return running.await;
     }
     let mut saver = Saver { core, pod, key, path, changed_at: Instant::now(), state: State::default() };
@@ -205,6 +220,8 @@ struct State {
     work: Duration,
     next_save_at: Option<Instant>,
     next_review_at: Option<Instant>,
+    /// When the scratch files may last have prevented a save, while the saves leave them out.
+    omitted_at: Option<Instant>,
     /// The lock that each [`Pause`] holds.
     pause_turn: Arc<tokio::sync::Mutex<()>>,
     has_failed_save: bool,
@@ -237,7 +254,10 @@ impl Saver<'_> {
             self.state.looked_at = Some(begun);
             wait = (begun.elapsed() * WAIT_FACTOR).clamp(LOOK_INTERVAL, DOUBT_TIME);
             let outcome = if matches!(is_due, Ok(true)) { self.save().await } else { is_due.map(drop) };
-            self.warn(outcome.err());
+            match outcome {
+                Err(Obstacle::NoSpace(_)) if self.omit_scratch() => {}
+                outcome => self.warn(outcome.err()),
+            }
         }
     }
 
@@ -246,7 +266,14 @@ impl Saver<'_> {
     }
 
     fn place(&self) -> Result<Place, Obstacle> {
-        Ok(Place::new(self.pod, self.pod.work_dir_path().ok_or(Obstacle::Missing)?, self.path))
+        let mut place = Place::new(self.pod, self.pod.work_dir_path().ok_or(Obstacle::Missing)?, self.path);
+        place.omits_scratch = self.state.omitted_at.is_some();
+        Ok(place)
+    }
+
+    /// Lets the next saves leave out the scratch files. Returns `false` if they do so already.
+    fn omit_scratch(&mut self) -> bool {
+        self.state.omitted_at.replace(Instant::now()).is_none()
     }
 
     /// Whether the program seems to have finished something that is not saved yet.
@@ -280,7 +307,7 @@ impl Saver<'_> {
 
     /// Whether the job has done more than append to its logs since the last save.
     async fn has_new_companions(&self) -> Result<bool, Obstacle> {
-        let Some(saved) = self.state.saved.as_ref().filter(|_| self.pod.spec().keeps_files()) else { return Ok(false) };
+        let Some(saved) = &self.state.saved else { return Ok(false) };
         let place = self.place()?;
         let (before, now) = (&saved.kept, place.moment(self.pod).await?.kept);
         if !before.files.keys().eq(now.files.keys()) || before.links != now.links {
@@ -471,6 +498,10 @@ impl Saver<'_> {
         }
         let wait = std::mem::take(&mut self.state.work) * WAIT_FACTOR;
         self.state.next_save_at = Some(Instant::now() + wait);
+        // Scratch files that never rest, for example, must not leave the job without a checkpoint.
+        if captured.is_err() && self.state.warning.is_some() {
+            self.omit_scratch();
+        }
         let (moment, copy) = captured?;
         sleep(SURVIVAL_TIME).await;
         self.state.finished = Some(moment.version.clone());
@@ -490,7 +521,9 @@ impl Saver<'_> {
         // After a failure, the cluster may lack pieces that seemed to be stored.
         self.state.files = if sent.is_ok() { Arc::new(files) } else { Arc::default() };
         let moment = self.state.unsent.take().map(|(moment, _)| moment);
-        sent.map_err(Obstacle::Other)?;
+        sent.map_err(
+            |error| if error.lacks_space { Obstacle::NoSpace(error.reason) } else { Obstacle::Other(error.reason) },
+        )?;
         for (name, (entry, file)) in self.state.files.iter() {
             if let Some(Entry { version, mode, modified, .. }) = *entry {
                 self.pod.outputs.note_saved(name, version, *file, mode, modified);
@@ -500,6 +533,7 @@ impl Saver<'_> {
         self.state.saved = moment;
         self.state.lacks_companions = false;
         self.state.held_since = None;
+        self.state.omitted_at.take_if(|at| at.elapsed() > OMISSION_TIME);
         Ok(())
     }
 
@@ -536,9 +570,8 @@ impl Saver<'_> {
             if let Some(note) = all.notes.iter().find(|note| note.kind == NoteKind::StaleFiles) {
                 return Err(NotStored::lasting(note));
             }
-            if let (Some(dir), Driver::Process, true) =
-                (pod.work_dir_path(), pod.spec().driver, pod.spec().keeps_files())
-            {
+            scratch::mark_gap(pod, &mut all.contents.tree, moment.lacks_scratch);
+            if let (Some(dir), Driver::Process) = (pod.work_dir_path(), pod.spec().driver) {
                 let list = with_rights_of(None, move || Ok(earlier_dirs::list_with(dir))).await;
                 let list = store.store(Box::new(io::Cursor::new(list.map_err(NotStored::lasting)?))).await?;
                 // A save has no result, and version 0.8.0 refuses a directory with a reserved name that it does not know.
@@ -564,7 +597,8 @@ impl Saver<'_> {
                 let since = self.state.obstructed_since.get_or_insert_with(Instant::now);
                 // A program that opens and closes the file all the time must not cause a write of the record each time.
                 let is_write = matches!(obstacle, Obstacle::Open(_) | Obstacle::Changing);
-                if since.elapsed() < WARNING_DELAY || self.state.warning.is_some() && is_write {
+                let may_pass = since.elapsed() < WARNING_DELAY && !matches!(obstacle, Obstacle::NoSpace(_));
+                if may_pass || self.state.warning.is_some() && is_write {
                     return;
                 }
                 let effect = if self.saved().is_some() { "its newest work" } else { "it" };

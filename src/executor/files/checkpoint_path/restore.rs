@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::earlier_dirs::{self, LIST_NAME};
 use super::listing::Place;
+use super::scratch::{self, GAP_MARKER};
 use crate::context::Core;
 use crate::files::access::with_rights_of;
 use crate::files::work_dirs::{CHECKPOINT_NAME, WorkDir};
@@ -70,6 +71,7 @@ pub(in crate::files) async fn restore(pod: &Pod, start: &PodStart, work_dir: &Wo
         if let Some(input) = without_links(&own, &path) {
             remove(&input)?;
         }
+        let mut has_gap = false;
         for number in 0..count {
             let saved = exchange.join(format!("saved-{number}"));
             if rank == 0 {
@@ -78,6 +80,7 @@ pub(in crate::files) async fn restore(pod: &Pod, start: &PodStart, work_dir: &Wo
             }
             let files = if rank == 0 { saved } else { saved.join(format!("rank-{rank}")) };
             if is_directory(&files) {
+                has_gap |= fs::remove_dir(files.join(GAP_MARKER)).is_ok();
                 move_entries(&files, &own)?;
             }
         }
@@ -90,11 +93,15 @@ pub(in crate::files) async fn restore(pod: &Pod, start: &PodStart, work_dir: &Wo
             fs::write(top.join(LIST_NAME), fs::read(exchange.join(LIST_NAME))?)?;
         }
         removal::Removal::unlimited().empty(&exchange)?;
-        Ok(if has_user_of_node { earlier_dirs::link(&top, &own, &path) } else { Ok(()) })
+        Ok(if has_user_of_node { earlier_dirs::link(&top, &own, &path) } else { Ok(()) }.map(|()| has_gap))
     };
     let restored = with_rights_of(None, restore).await;
     let failed = |error| could_not_start(126, format!("the checkpoint cannot be put into its place: {error}"));
-    restored.map_err(failed)?.map_err(|why| node_cannot_start(&why))
+    let has_gap = restored.map_err(failed)?.map_err(|why| node_cannot_start(&why))?;
+    if has_gap {
+        scratch::note_gap(pod);
+    }
+    Ok(())
 }
 
 /// The version with which a pod starts needs no save: the next attempt gets the same checkpoint or input.

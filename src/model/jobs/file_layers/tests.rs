@@ -55,6 +55,14 @@ fn whole_directory_replaces_the_layers_and_hands_on_its_last_save() {
 }
 
 #[test]
+fn save_is_no_result_of_a_job_that_keeps_no_files() {
+    let mut job = job_of(&[(0, 10, 0, Phase::Succeeded)]);
+    let spec = Spec { checkpoint: Some("state".to_owned()), ..Spec::default() };
+    job.submission = Arc::new(Submission::new(spec, Timestamp(0), NodeId(1), vec![]));
+    assert_eq!((job.file_layers(), ids(job.files_to_restore(Some(dot(1))))), (vec![], vec![10]));
+}
+
+#[test]
 fn attempt_that_was_stopped_without_files_hides_no_earlier_ones() {
     let layers = |last| ids(job_of(&[(0, 0, 11, Phase::Returned), (0, 0, 0, last)]).file_layers());
     assert_eq!([Phase::Stopped, Phase::Succeeded, Phase::Running].map(layers), [vec![11], vec![], vec![]]);

@@ -55,6 +55,8 @@ pub enum NoteKind {
     ReplacedFiles,
     /// The job, or one of its tasks or steps, has succeeded twice, and the files of the success that does not count were read.
     ReplacedResult,
+    /// The job has continued from a checkpoint that lacks files which the job had written.
+    PartialCheckpoint,
     /// The kernel has killed an unknown process on the node, and the job had child processes whose death it may have missed.
     PossibleVictim,
 
@@ -134,6 +136,7 @@ impl NoteKind {
             | Self::StaleFiles
             | Self::ReplacedFiles
             | Self::ReplacedResult
+            | Self::PartialCheckpoint
             | Self::PossibleVictim => Meaning::Loss,
             Self::MissingDirectory
             | Self::KilledProcesses
