@@ -10,7 +10,5 @@ fn main() {
     if is_usual {
         // Rarely used functions stay apart from the others, so a command touches fewer pages.
         println!("cargo::rustc-link-arg-bins=-Wl,-z,keep-text-section-prefix");
-        // With its own unwinder, the program need not load `libgcc_s`.
-        println!("cargo::rustc-link-arg-bins=-Wl,--whole-archive,-lgcc_eh,--no-whole-archive");
     }
 }
