@@ -23,7 +23,22 @@ pub fn read_remark(remark: &str, has_failed: bool) -> Vec<Note> {
         may_be_cause &= note.is_cause();
         notes.push(note);
     }
+    excuse_scratch_files(notes.iter_mut().collect());
     notes
+}
+
+/// Version 0.8.0 deleted all files that a job had not asked to keep. An equal job of today leaves them on its node, which is
+/// a loss only if the node lacks the user's directory.
+pub(super) fn excuse_scratch_files(notes: Vec<&mut Note>) {
+    if notes.iter().any(|note| note.kind == NoteKind::MissingDirectory) {
+        return;
+    }
+    for note in notes {
+        // A rank of today also has only a remark, but other words for the files that its node could not keep.
+        if note.kind == NoteKind::DeletedFiles && note.text.contains(" in its own directory ") {
+            *note = Note::new(NoteKind::Other, note.to_string());
+        }
+    }
 }
 
 /// Splits a remark into its sentences. A name in backticks may contain the separator.
@@ -111,7 +126,12 @@ const BEGINNINGS: [(&str, NoteKind); 15] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::notes::remark;
+    use crate::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use crate::job::{Job, Submission};
+    use crate::merging::Revised;
+    use crate::notes::{WordedNote, remark};
+    use crate::spec::Spec;
+    use crate::time::Timestamp;
 
     #[test]
     fn remark_of_a_success_is_read_and_worded_the_same_again() {
@@ -128,6 +148,33 @@ mod tests {
         assert_eq!((notes[0].key(), notes[2].rank), ("/a", Some(2)));
         assert_eq!(notes[3].paths, ["a; b", "c"]);
         assert_eq!(remark(&notes, false), stored);
+    }
+
+    #[test]
+    fn scratch_file_is_a_loss_only_without_the_directory_of_the_user() {
+        let scratch = "1 file that it left in its own directory was deleted: `--out PATTERN` keeps files";
+        let displaced = format!("/a does not exist on node b, so the job ran in an empty directory; {scratch}");
+        let unkept = "the files that it left were deleted, because the disk is full: `--out PATTERN` keeps files";
+        for (stored, is_whole) in [(scratch, true), (&displaced, false), (unkept, false)] {
+            let notes = read_remark(stored, false);
+            assert_eq!(notes.iter().all(Note::leaves_result_whole), is_whole, "{stored}");
+            assert_eq!(remark(&notes, false), stored);
+
+            // An array has the sentences of its tasks.
+            let sentence = |text: &str| WordedNote {
+                text: text.to_owned(),
+                job: "id.1".to_owned(),
+                name: None,
+                count: 1,
+                similar: 0,
+                note: None,
+            };
+            let actor = Actor { node: NodeId(1), generation: Generation(1) };
+            let submission = Submission::new(Spec::default(), Timestamp(0), actor.node, Vec::new());
+            let mut array = Job::new(ObjectId(1), submission.into(), Dot { actor, counter: 1 });
+            array.note_texts = Some(Revised { revision: 1, value: split(stored).into_iter().map(sentence).collect() });
+            assert_eq!(array.notes().iter().all(|counted| counted.note.leaves_result_whole()), is_whole, "{stored}");
+        }
     }
 
     #[test]

@@ -116,7 +116,9 @@ impl Job {
         // An owner of 0.8.0 writes only the texts.
         let revision = self.counted_notes.as_ref().map(|notes| notes.revision);
         if let Some(texts) = self.note_texts.as_ref().filter(|texts| Some(texts.revision) > revision) {
-            return texts.value.iter().cloned().map(CountedNote::from).collect();
+            let mut notes: Vec<_> = texts.value.iter().cloned().map(CountedNote::from).collect();
+            old_notes::excuse_scratch_files(notes.iter_mut().map(|counted| &mut counted.note).collect());
+            return notes;
         }
         if let Some(notes) = &self.counted_notes {
             return notes.value.clone();
