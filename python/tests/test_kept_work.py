@@ -1,8 +1,11 @@
 """Tests live files, checkpoints, resumed retries and a longer ttl."""
 
+import time
+from pathlib import Path
+
 import pytest
 
-from flockrun import FlockworkError
+from flockrun import Client, Executor, FlockworkError
 
 SCRIPT = """
 if [ -e "$FLOCKWORK_CHECKPOINT_FILE" ]; then cp "$FLOCKWORK_CHECKPOINT_FILE" out-2; exit; fi
@@ -29,3 +32,27 @@ def test_work_of_a_cancelled_job_can_be_read_resumed_and_kept(client, tmp_path):
 def test_resume_without_a_checkpoint_is_refused(client):
     with pytest.raises(FlockworkError, match="no checkpoint"):
         client.submit(["false"]).wait(60).retry(resume=True)
+
+
+def is_uncollected(client: Client, id: str) -> bool:
+    return bool(client.job(id)._answer.get("uncollected"))
+
+
+def test_reading_a_result_or_a_checkpoint_collects_it(client: Client, tmp_path: Path) -> None:
+    returns = client.submit(["sh", "-c", "echo 1 | flockwork pod result -"]).wait(60)
+    saves = client.submit(["sh", "-c", "echo 1 | flockwork pod checkpoint -; false"]).wait(60)
+    assert is_uncollected(client, returns.id) and is_uncollected(client, saves.id)
+    assert returns.result() == b"1\n"
+    saves.fetch(to=tmp_path, checkpoint=True)
+    assert not is_uncollected(client, saves.id)
+    # The node sets this mark after its response.
+    deadline = time.monotonic() + 60
+    while is_uncollected(client, returns.id):
+        assert time.monotonic() < deadline
+
+
+def test_future_leaves_no_uncollected_result(client: Client) -> None:
+    with Executor(client, name="collected") as executor:
+        assert executor.submit(abs, -1).result() == 1
+    [job] = client.jobs(name="collected")
+    assert not is_uncollected(client, job.id)

@@ -9,6 +9,7 @@ use futures_util::TryStreamExt;
 
 use super::files::ClusterFiles;
 use super::handle::Handle;
+use super::work::collect_result;
 use flockwork_model::attempt::Exit;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
@@ -88,7 +89,7 @@ impl Handle {
                     JobState::Cancelled => return Err(WaitError::Cancelled(answer.record)),
                     JobState::Succeeded => match self.read_result(&answer).await {
                         Err(error) if error.code == ErrorCode::SlowDown => error,
-                        result => return Ok(result?),
+                        result => return Ok(result.inspect(|_| collect_result(self, &answer.record))?),
                     },
                 },
                 Err(error) => error,

@@ -89,8 +89,8 @@ pub struct JobView {
     /// True if the files, logs and checkpoints of the job were removed. Left out otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
-    /// True if the job, or one of its tasks or steps, has succeeded with files that nobody has collected. Left out otherwise,
-    /// and for the tasks and steps themselves.
+    /// True if the job, or one of its tasks or steps, has left files, a checkpoint or a result that nobody has collected.
+    /// Left out otherwise, and for the tasks and steps themselves.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub uncollected: bool,
     /// The latest start of a waiting job, if nodes hold capacity for it and the time limits of their jobs imply one.

@@ -65,7 +65,7 @@ impl Requester {
         }
     }
 
-    fn owns(&self, spec: &Spec) -> bool {
+    pub(crate) fn owns(&self, spec: &Spec) -> bool {
         self.owns_jobs_of(spec.submitted_by.as_ref())
     }
 

@@ -33,6 +33,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 use flockwork_model::stored::{DirectoryBody, FEW_COPIES_HEADER, PACKS_HEADER, PackPlace, TimeOrder};
+use flockwork_node::work::collect_result;
 use flockwork_views::{ErrorBody, FileView, FilesView, OriginalsView};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
@@ -253,7 +254,8 @@ pub(crate) async fn read(
 
 /// Read the result of a job
 ///
-/// The answer has the bytes of the result, of any size.
+/// The answer has the bytes of the result, of any size. If the submitter or an administrator reads it, work that has no other
+/// outputs counts as collected.
 #[utoipa::path(get, path = "/v1/jobs/{id}/result", tag = "files", operation_id = "read_job_result", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("Range" = Option<String>, Header, description = "`bytes=N-`")),
@@ -270,14 +272,19 @@ pub(crate) async fn result(
 ) -> Result<Response, ApiError> {
     let answer = app.job(prefix).await?;
     Requester::current().check_output(&answer.record)?;
-    if let Some((_, result)) = answer.record.result() {
-        return send_blob(&app, &answer, result.blob()).await;
+    let response = if let Some((_, result)) = answer.record.result() {
+        send_blob(&app, &answer, result.blob()).await?
+    } else {
+        super::removal::refuse_removed(&answer.record)?;
+        let unread = |error| super::monotonic_reads::unread_result(&app, &answer.record, error);
+        let stored = large_result(&app, &answer.record).await.map_err(unread)?;
+        let stored = stored.ok_or_else(|| ApiError::not_found("the job has returned no result"))?;
+        send(&app, stored, &headers).await.map_err(unread)?
+    };
+    if Requester::current().owns(answer.record.spec()) {
+        collect_result(app.handle(), &answer.record);
     }
-    super::removal::refuse_removed(&answer.record)?;
-    let unread = |error| super::monotonic_reads::unread_result(&app, &answer.record, error);
-    let stored = large_result(&app, &answer.record).await.map_err(unread)?;
-    let stored = stored.ok_or_else(|| ApiError::not_found("the job has returned no result"))?;
-    send(&app, stored, &headers).await.map_err(unread)
+    Ok(response)
 }
 
 /// Read the newest checkpoint of a job

@@ -41,7 +41,7 @@ pub(crate) struct CollectedView {
 
 /// Mark the files of a job as collected
 ///
-/// Successful work with files stays for 90 days, unless a client says that it has copied them. The mark covers the whole array
+/// Work with files, a checkpoint or a result stays for 90 days, unless a client has copied them. The mark covers the whole array
 /// or flow, with its retries. Only the submitter and administrators may set it.
 #[utoipa::path(post, path = "/v1/jobs/{id}/collect", tag = "files", operation_id = "collect_job_files", security(("token" = ["submit"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits")),

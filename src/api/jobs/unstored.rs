@@ -10,7 +10,7 @@ use flockwork_model::attempt::Phase;
 use flockwork_model::call::{ListUnstored, ReadUnstored, UnstoredEntry, UnstoredPart};
 use flockwork_model::id::{AttemptKey, NodeId};
 use flockwork_model::job::{Job, JobState};
-use flockwork_model::notes::{Note, NoteKind, or_of_remark};
+use flockwork_model::notes::{Note, or_of_remark};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::round::RankPhase;
 use flockwork_model::stored::Contents;
@@ -40,9 +40,6 @@ impl LeftOnNodes {
         if job.spec().keeps_files() || !job.state().is_terminal() {
             return None;
         }
-        let says_so = |notes: &[Note]| {
-            notes.iter().any(|note| note.kind == NoteKind::KeptFiles || note.kind == NoteKind::StrandedFiles)
-        };
         let shown = job.representative_attempt()?;
         let mut attempts: Vec<_> = job.attempts.iter().collect();
         attempts.retain(|(_, attempt)| shown.phase() != Phase::Succeeded || attempt.claim == shown.claim);
@@ -52,14 +49,15 @@ impl LeftOnNodes {
             let mut parts = Vec::new();
             for (number, rank) in job.round(*claim).iter().flat_map(|round| &round.ranks).enumerate() {
                 let Some(end) = &rank.end else { continue };
-                if says_so(&or_of_remark(&[], &end.reason, end.phase != RankPhase::Succeeded)) {
+                if or_of_remark(&[], &end.reason, end.phase != RankPhase::Succeeded).iter().any(Note::names_left_files)
+                {
                     let dir = if number == 0 { String::new() } else { format!("rank-{number}") };
                     parts.push((dir, Unstored { node: rank.executor.node, attempt: key }));
                 }
             }
             let is_of_first = |note: &&Note| note.rank.is_none_or(|rank| rank == 0);
-            let of_first: Vec<Note> = attempt.notes().iter().filter(is_of_first).cloned().collect();
-            if says_so(&of_first) && parts.iter().all(|(dir, _)| !dir.is_empty()) {
+            let first_has_left_files = attempt.notes().iter().filter(is_of_first).any(Note::names_left_files);
+            if first_has_left_files && parts.iter().all(|(dir, _)| !dir.is_empty()) {
                 parts.insert(0, (String::new(), Unstored { node: attempt.claim.executor.node, attempt: key }));
             }
             (!parts.is_empty()).then_some(Self { number: attempt.claim.number, parts })

@@ -192,7 +192,7 @@ fn of_services(jobs: &Jobs, snapshot: &Snapshot) -> Vec<AttentionView> {
     entries
 }
 
-/// Names the work whose files nobody has collected for a week. The oldest comes first, because it expires first.
+/// Names the work whose outputs nobody has collected for a week. The oldest comes first, because it expires first.
 fn of_uncollected(jobs: &Jobs) -> Option<AttentionView> {
     let mut forgotten: Vec<&IndexedJob> = jobs.iter().filter(|job| job.is_forgotten).collect();
     forgotten.sort_by_key(|job| job.ended_at);
@@ -202,7 +202,7 @@ fn of_uncollected(jobs: &Jobs) -> Option<AttentionView> {
     Some(AttentionView {
         kind: Word::Known(AttentionKind::Warning),
         text: format!(
-            "For over a week, nobody has fetched the files of {names}. Fetch or remove them before they expire."
+            "For over a week, nobody has fetched the results of {names}. Fetch or remove them before they expire."
         ),
         count: Some(forgotten.len()),
         job: Some(oldest.id),

@@ -300,7 +300,8 @@ impl Fetch<'_> {
             copy(self, job, &sources, &args.to).await?.is_some()
         };
         let arrived = self.arrived.take();
-        if has_copied && args.version == Version::default() && arrived.has_all(self.losses) {
+        let is_only_checkpoint = args.version.checkpoint && !job.spec.keeps_files();
+        if has_copied && (args.version == Version::default() || is_only_checkpoint) && arrived.has_all(self.losses) {
             mark_if_ended(client, job).await;
         }
         arrived.check(self.losses)?;

@@ -90,6 +90,11 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
     let id = named.single(&args.job);
     let mut answer = client.job(id).raw().await?;
     let job = answer.read()?;
+    let is_shortened = session.printer.is_for_people() && job.result_bytes > Some(MAX_RESULT_CHARS as u64);
+    if job.result.is_some() && !is_shortened && session.printer.form != OutputForm::Id {
+        // The node decides whether reading the result collects the work.
+        let _ = client.result(job.id).open().await;
+    }
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let reason = if job.state == JobState::Running && !job.steps.is_empty() {

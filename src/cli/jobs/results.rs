@@ -113,7 +113,8 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     }
     losses.report("not read")?;
     // The mark covers the other arrays of a long list.
-    if let Some(array) = arrays.last().filter(|array| array.spec.keeps_files()) {
+    // Failed tasks may have checkpoints, which the table does not show.
+    if let Some(array) = arrays.last().filter(|array| array.spec.keeps_files() || array.state == JobState::Succeeded) {
         mark_if_ended(&client, array).await;
     }
     Ok(named.exit_code(if found.contains(&TOO_LARGE) { exit::INCOMPLETE } else { exit::SUCCESS }))

@@ -28,7 +28,7 @@ use crate::session::Session;
 /// The arguments of `flockwork down`.
 #[derive(Debug, Args)]
 pub(crate) struct DownArgs {
-    /// Do not ask before deleting files that nobody has fetched
+    /// Do not ask before deleting results that nobody has fetched
     #[arg(short, long)]
     yes: bool,
 }
@@ -109,7 +109,7 @@ fn has_open(pid: i32, file: &File) -> bool {
         && open.any(|open| (open.dev(), open.ino()) == (wanted.dev(), wanted.ino()))
 }
 
-/// Names the jobs whose files nobody has collected.
+/// Names the jobs whose outputs nobody has collected.
 pub(super) async fn uncollected_jobs(addresses: &[String]) -> Result<Option<String>, Failure> {
     let mut names = Vec::new();
     let client = Client::new(addresses, None)?;
@@ -126,11 +126,12 @@ pub(super) async fn uncollected_jobs(addresses: &[String]) -> Result<Option<Stri
 async fn confirm_deletion(addresses: &[String]) -> Result<(), Failure> {
     let loss = match uncollected_jobs(addresses).await {
         Ok(None) => return Ok(()),
-        Ok(Some(jobs)) => format!("nobody has fetched the files of {jobs}, and `down` deletes them"),
+        Ok(Some(jobs)) => format!("nobody has fetched the results of {jobs}, and `down` deletes them"),
         Err(failure) => format!("`down` deletes all jobs, and cannot check for files to fetch: {}", failure.message),
     };
     if !question::can_ask() {
-        return Err(Failure::usage(loss).with_hint("`flockwork fetch ID` copies them; to delete them, add --yes"));
+        return Err(Failure::usage(loss)
+            .with_hint("`flockwork fetch ID` copies files, and `job ID` shows a result; to delete them, add --yes"));
     }
     note(&loss);
     if question::confirm("Stop the cluster, and delete them?")? {

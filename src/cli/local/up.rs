@@ -184,7 +184,7 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
 async fn keep_for_uncollected_files(folder: &mut ClusterDir, addresses: &[String]) {
     let why = match background_cluster::uncollected_jobs(addresses).await {
         Ok(None) => return,
-        Ok(Some(jobs)) => format!("nobody has fetched the files of {jobs}"),
+        Ok(Some(jobs)) => format!("nobody has fetched the results of {jobs}"),
         Err(failure) => format!("cannot check for files to fetch ({})", failure.message),
     };
     folder.keep();

@@ -295,6 +295,8 @@ impl NodePlan {
                 retention: self.settings.retention.value,
                 uncollected_retention: (self.settings.retention.source == Source::Default)
                     .then_some(UNCOLLECTED_RETENTION),
+                uncollected_limit: (self.settings.max_ttl.source != Source::Default)
+                    .then_some(self.settings.max_ttl.value),
                 cluster: ClusterSettings {
                     name: self.settings.cluster.value.clone(),
                     partitions: self.settings.partitions.value,

@@ -155,7 +155,7 @@ node_options! {
     /// Time until a node that is down is forgotten; must be equal on all nodes [default: 1day]
     #[arg(long, value_name = "TIME", env = "FLOCKWORK_FORGET_AFTER", value_parser = period::parse)]
     forget_after: Option<Duration> => Duration as "period" = Duration::from_hours(24);
-    /// How long ended jobs are kept after all replicas agree on their end [default: 7days, or 90days with unfetched files]
+    /// How long ended jobs are kept after all replicas agree on their end [default: 7days, or 90days with unread results]
     #[arg(long, value_name = "TIME", env = "FLOCKWORK_RETENTION", value_parser = period::parse)]
     retention: Option<Duration> => Duration as "period" = DEFAULT_RETENTION;
     /// Longest --ttl that the role submit may ask for; --retention is always allowed [default: 1day]

@@ -249,11 +249,13 @@ pub struct Config {
     /// longer (see `protocol/parts/retention/seals.rs`). If a node agreed but missed the seal and the whole retention, the
     /// node brings back the ended job. The job is then visible until it is sealed and expires again.
     pub retention: Duration,
-    /// How long work stays after its end if nobody has collected its files. With `None`, it stays only for `retention`.
+    /// How long work stays after its end if nobody has collected its outputs. With `None`, it stays only for `retention`.
     ///
     /// - Higher: forgotten results take disk space for longer.
     /// - Lower: a long absence of their user loses them.
     pub uncollected_retention: Option<Duration>,
+    /// A shorter such time for the jobs of the role `submit`. They still stay for `retention`.
+    pub uncollected_limit: Option<Duration>,
     /// How long stored files are kept after the last job that needs them has expired, and after an upload that no job
     /// has used yet.
     pub file_retention: Duration,
@@ -294,6 +296,7 @@ impl Config {
             drivers: BTreeSet::from([Driver::Process]),
             retention: DEFAULT_RETENTION,
             uncollected_retention: Some(UNCOLLECTED_RETENTION),
+            uncollected_limit: None,
             file_retention: Duration::from_secs(24 * 3_600),
             leaves_when_idle: false,
         }

@@ -205,7 +205,7 @@ pub struct Job {
     /// The values that replace those of the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<Box<Changes>>,
-    /// A client or another job has got the files of this work. A sealed record can still get this mark.
+    /// A client or another job has got the outputs of this work. A sealed record can still get this mark.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub collected: bool,
     /// For an array or a flow: the notes on the successes of its tasks or steps. The revision is that of `tasks` then.
@@ -217,6 +217,9 @@ pub struct Job {
     /// The latest planned time of a schedule for which the owner has begun or skipped a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handled_until: Option<Timestamp>,
+    /// For an array or a flow: a task or step has [outputs](Self::has_outputs).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_part_outputs: bool,
     /// For an array or a flow: a task or step has a [replaced result](Self::has_replaced_result). Also a sealed record takes this
     /// mark in a merge.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -309,6 +312,7 @@ impl Job {
             pauses: 0,
             released_at: None,
             handled_until: None,
+            has_part_outputs: false,
             has_replaced_part: false,
             kept_until: None,
             inputs_hash: None,
@@ -341,7 +345,7 @@ impl Job {
     ///
     /// The operation is commutative, associative and idempotent, because each part merges by such a rule:
     ///
-    /// - Submission, stop request, checkpoint, count of tasks, reuse, hooks, hash of the inputs, `collected`, and the times and pauses of
+    /// - Submission, stop request, checkpoint, count of tasks, reuse, hooks, hash of the inputs, `collected`, `has_part_outputs`, and the times and pauses of
     ///   schedules and dependencies: the maximum of a total order. Two copies have different submissions only if a client
     ///   used one idempotency key on both sides of a network partition.
     /// - Notes, packs, origins, the order of times and the tombstone: the [greater encoded value](crate::merging).
@@ -403,6 +407,7 @@ impl Job {
         self.handled_until = self.handled_until.max(other.handled_until);
         self.pauses = self.pauses.max(other.pauses);
         self.collected |= other.collected;
+        self.has_part_outputs |= other.has_part_outputs;
         self.kept_until = self.kept_until.max(other.kept_until);
         if other.inputs_hash > self.inputs_hash {
             self.inputs_hash.clone_from(&other.inputs_hash);

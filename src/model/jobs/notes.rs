@@ -97,6 +97,11 @@ impl Note {
         self.kind.known().is_some_and(NoteKind::leaves_result_whole)
     }
 
+    /// Whether the note says that files have stayed on the node of the job.
+    pub fn names_left_files(&self) -> bool {
+        self.kind == NoteKind::KeptFiles || self.kind == NoteKind::StrandedFiles
+    }
+
     /// Whether the note explains a failure, and is more than a circumstance of it.
     pub fn is_cause(&self) -> bool {
         self.kind.known().is_some_and(NoteKind::is_cause)

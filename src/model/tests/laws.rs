@@ -469,6 +469,7 @@ impl Choices {
         job.removed = self.flag();
         job.has_replaced_part = self.flag();
         job.collected = self.flag();
+        job.has_part_outputs = self.flag();
         job.task_origins = self.maybe(|choose| Origins { key: CacheKey::of(&choose.flag()), ended_at: choose.time() });
         job.time_order = self.revised(|choose| TimeOrder::of(choose.of(&[&[2, 1][..], &[1, 2], &[1, 1, 1]])).unwrap());
         job.tombstone = self.maybe(|choose| (choose.time(), choose.number()));

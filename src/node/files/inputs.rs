@@ -11,7 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::ClusterFiles;
 use super::directories::Directory;
-use crate::work::{WorkReader, collect_input};
+use crate::work::{WorkReader, collect_in_background};
 use flockwork_executor::{InputFile, JobInputs, Parts};
 use flockwork_io::log::warn;
 use flockwork_model::array::Row;
@@ -209,7 +209,7 @@ impl ClusterFiles {
         inputs.add_tree(&all.tree, dir)?;
         drop(turn);
         self.write_counted_tree(&all, dir, false, Newest::of(&all), inputs).await?;
-        collect_input(&self.handle, found.record);
+        collect_in_background(&self.handle, found.record, |_| true);
         Ok(())
     }
 

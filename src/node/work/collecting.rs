@@ -41,14 +41,27 @@ pub async fn collect(handle: &Handle, job: &Job) -> Result<(), RequestError> {
     Ok(())
 }
 
-/// Collects the work whose files a job gets as its input, in the background. After an error it only stays for longer.
-pub(crate) fn collect_input(handle: &Handle, mut source: Arc<Job>) {
+/// Collects the work of a job whose result its submitter has read, unless the work has other outputs too.
+///
+/// The result of one task says little about its array, whose record would cost each reader up to a megabyte.
+pub fn collect_result(handle: &Handle, job: &Arc<Job>) {
+    if job.submission.task_of.is_none() {
+        collect_in_background(handle, Arc::clone(job), Job::has_only_results);
+    }
+}
+
+/// Collects the work to which `source` belongs, if `is_read` accepts it. After an error the work only stays for longer.
+pub(crate) fn collect_in_background(handle: &Handle, mut source: Arc<Job>, is_read: fn(&Job) -> bool) {
     let handle = handle.clone();
     tokio::spawn(async move {
         while let Some(whole) = source.parent() {
             source = handle.job(whole.into()).await?.record;
         }
         // The flow of a step still runs if the reader is a later step. Its results are then still to come.
-        if source.state().is_terminal() && source.is_uncollected() { collect(&handle, &source).await } else { Ok(()) }
+        if source.state().is_terminal() && source.is_uncollected() && is_read(&source) {
+            collect(&handle, &source).await
+        } else {
+            Ok(())
+        }
     });
 }

@@ -1,5 +1,6 @@
 //! Moves the dates of records as [`Work::to_keep`](flockwork_model::work::Work::to_keep) says: after a retry, and hourly.
 //!
+//! The same round marks the failed runs of a job as collected, once a retry has succeeded.
 //! Dates only grow, so several nodes may do this at once.
 //! A node can fail right after it has accepted a retry, so a change of the members causes a round too.
 
@@ -134,6 +135,10 @@ async fn keep_works(reader: &mut WorkReader, retries: Vec<ObjectId>, settled: &m
             let mut work = reader.members_by_id(retry, Reach::Whole).await?;
             for member in work.members() {
                 open.remove(&member.fact.id);
+            }
+            let replaced = work.replaced_failures();
+            if !replaced.is_empty() {
+                reader.handle.collect(&replaced).await?;
             }
             let Some(newest) = work.members().last().filter(|_| work.is_spread()) else { return Ok(()) };
             let has_ended = work.members().iter().all(|member| member.fact.state.is_terminal());

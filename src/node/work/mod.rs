@@ -14,8 +14,8 @@ use flockwork_model::work::{Fact, Need, Reach, Row, Search, Work};
 
 use crate::handle::Handle;
 
-pub use self::collecting::collect;
-pub(crate) use self::collecting::collect_input;
+pub(crate) use self::collecting::collect_in_background;
+pub use self::collecting::{collect, collect_result};
 pub(crate) use self::keeping::keep_all_hourly;
 pub use self::keeping::{MAX_JOBS_PER_CALL, NewRetries, keep_records};
 

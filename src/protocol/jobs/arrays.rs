@@ -230,13 +230,13 @@ impl Arrays {
         }
     }
 
-    pub(crate) fn handle_success(&mut self, array: ObjectId, task: &Job) {
+    pub(crate) fn handle_task_end(&mut self, array: ObjectId, task: &Job) {
         if let Some(array) = self.running.get_mut(&array) {
             array.notes.handle_task(task);
         }
     }
 
-    /// Reads the notes of some tasks that have succeeded under an earlier owner. Returns whether the array may continue.
+    /// Reads the notes of some tasks that have ended under an earlier owner. Returns whether the array may continue.
     pub(crate) fn catch_up_on_notes<I: Iterator<Item = Arc<Job>>>(
         &mut self,
         id: ObjectId,

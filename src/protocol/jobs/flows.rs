@@ -137,6 +137,7 @@ impl RunningFlow {
                     Some(answer) => {
                         self.states.insert(answer.record.id, answer.record.state());
                         *self.ended.of(answer.record.state()) += 1;
+                        self.notes.has_outputs |= answer.record.has_outputs();
                         for note in answer.record.notes() {
                             self.notes.add(&note);
                         }

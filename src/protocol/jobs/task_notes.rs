@@ -1,7 +1,8 @@
 //! `TaskNotes` counts the notes on the successes of an array's tasks for its owner, which stores them with each count.
 //!
+//! - It also notices whether any task has outputs, so that the array stays until they are collected.
 //! - A task counts once, however often its record changes.
-//! - A new owner reads the earlier successes once, in steps of a bounded size.
+//! - A new owner reads the tasks that have ended once, in steps of a bounded size.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ pub(crate) struct TaskNotes {
 
 impl TaskNotes {
     pub(crate) fn handle_task(&mut self, task: &Job) {
+        self.notes.has_outputs |= task.has_outputs();
         let notes = task.notes();
         if !notes.is_empty() && self.counted.insert(task.id.task_number()) {
             for note in &notes {

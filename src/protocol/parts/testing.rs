@@ -46,14 +46,23 @@ pub(super) fn info(node: NodeId) -> NodeInfo {
 }
 
 pub(super) fn joining_cluster(has_seeds: bool) -> Cluster {
-    let records = Records::load(config().cluster.partitions, Vec::new(), NOW.moment, |_, _| NOW.moment);
+    joining_cluster_of(config(), has_seeds)
+}
+
+fn joining_cluster_of(config: Config, has_seeds: bool) -> Cluster {
+    let records = Records::load(config.cluster.partitions, Vec::new(), NOW.moment, |_, _| NOW.moment);
     let own = NodeInfo { status: Status::Joining, ..info(ME.node) };
-    Cluster::new(NOW, config(), own, Vec::new(), has_seeds, &records, 1)
+    Cluster::new(NOW, config, own, Vec::new(), has_seeds, &records, 1)
 }
 
 /// Returns a serving node that decides for all partitions.
 pub(super) fn cluster_with(others: &[NodeId]) -> Cluster {
-    let mut cluster = joining_cluster(false);
+    cluster_of(config(), others)
+}
+
+/// The same with other settings.
+pub(super) fn cluster_of(config: Config, others: &[NodeId]) -> Cluster {
+    let mut cluster = joining_cluster_of(config, false);
     cluster.set_status(NOW, Status::Serving);
     cluster.handle_node_infos(NOW, others.iter().copied().map(info).collect());
     cluster.read_membership(NOW.moment);

@@ -85,8 +85,7 @@ impl Peer {
             self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
             self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
             self.base.successes.forget_sealed(self.base.replica.records());
-            let submit_limit = self.clients.longest_ttl(&self.base);
-            self.retention.review(&mut self.base, self.owner.flows(), submit_limit, now);
+            self.retention.review(&mut self.base, self.owner.flows(), now);
             self.base.replica.evict_idle(self.base.cluster.census().slots().all as usize);
         }
     }

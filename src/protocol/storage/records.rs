@@ -524,10 +524,10 @@ impl Records {
         self.held.range(array.of_task(0)..=array.of_task(u32::MAX)).map(|(job, entry)| entry.body.record(*job))
     }
 
-    /// Returns the tasks of an array that have succeeded, from the number `first` on.
-    pub(crate) fn succeeded_tasks(&self, array: ObjectId, first: u32) -> impl Iterator<Item = Arc<Job>> + '_ {
+    /// Returns the tasks of an array that have ended, from the number `first` on.
+    pub(crate) fn ended_tasks(&self, array: ObjectId, first: u32) -> impl Iterator<Item = Arc<Job>> + '_ {
         let tasks = self.held.range(array.of_task(first)..=array.of_task(u32::MAX));
-        tasks.filter(|(_, entry)| entry.state() == JobState::Succeeded).map(|(job, entry)| entry.body.record(*job))
+        tasks.filter(|(_, entry)| entry.state().is_terminal()).map(|(job, entry)| entry.body.record(*job))
     }
 
     /// Returns the tasks of an array that have not ended, in the order of their numbers.

@@ -83,3 +83,74 @@ async fn one_use_collects_the_whole_work() {
         }
     }
 }
+
+/// Submits work, and returns its id and whether it counts as uncollected at its end.
+async fn submit(cluster: &Cluster, desk: &Desk<'_>, options: &str) -> (String, bool) {
+    let script = format!("id=$(flockwork submit {options}); flockwork wait $id >&2 || true; echo $id");
+    let id = desk.shell(&script).await.success().trim().to_owned();
+    let job = cluster.job_where(0, &id, |job| job["final"] == true).await;
+    (id, job["uncollected"] == true)
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn each_kind_of_output_is_uncollected_until_it_is_read() {
+    let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
+    let result = "sh -c 'echo 1 | flockwork pod result -'";
+    let large_result = "sh -c 'seq 50000; seq 20000 >$FLOCKWORK_RESULT_FILE'";
+    let saves = "sh -c 'echo 1 >f; flockwork pod checkpoint f; rm f; false'";
+    let download = "curl -sfo result $FLOCKWORK_ADDR/v1/jobs/$id/result";
+    for (options, reader) in [
+        (
+            "--sync --checkpoint f --timeout 1s -- sh -c 'touch f; sleep 600'".to_owned(),
+            "flockwork fetch $id || test -e f",
+        ),
+        (format!("--own-dir -- {saves}"), "flockwork fetch $id --checkpoint"),
+        (format!("--own-dir --array 1-2 -- {saves}"), "flockwork fetch $id --checkpoint"),
+        ("--own-dir -- touch f".to_owned(), "flockwork fetch $id"),
+        (format!("-- {result}"), "flockwork job $id"),
+        (format!("-- {large_result}"), download),
+        (format!("--array 1-2 -- {result}"), "flockwork results $id"),
+    ] {
+        let desk = Desk::at(&cluster);
+        let (id, is_uncollected) = submit(&cluster, &desk, &options).await;
+        assert!(is_uncollected, "{options}");
+        desk.shell(&format!("id={id}; {reader}")).await.success();
+        cluster.job_where(0, &id, |job| job["uncollected"].is_null()).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn logs_and_the_checkpoint_of_a_success_are_no_outputs() {
+    let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
+    for options in [
+        "-- seq 50000",
+        "-- sh -c 'seq 50000; seq 5 >&2; false'",
+        "--array 1-2 -- echo",
+        "--own-dir --out f -- false",
+        "--own-dir -- sh -c 'echo 1 >f; flockwork pod checkpoint f; rm f'",
+        "--ttl 1day -- sh -c 'echo 1 | flockwork pod result -'",
+    ] {
+        assert!(!submit(&cluster, &Desk::at(&cluster), options).await.1, "{options}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn result_of_a_step_is_collected_apart_from_files() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let (with_files, _) =
+        submit(&cluster, &desk, "--own-dir --out f -- sh -c 'echo 1 >f; flockwork pod result f'").await;
+    fs::write(desk.path("flow.toml"), "name = 'pipe'\n[steps.a]\nrun = 'echo 1 | flockwork pod result -'\n").unwrap();
+    let script = "flockwork submit -f flow.toml --wait >&2; flockwork job pipe -o id";
+    let flow = desk.shell(script).await.success().trim().to_owned();
+    let view = cluster.job_where(0, &flow, |job| job["final"] == true).await;
+    assert_eq!(view["uncollected"], true);
+
+    let step = view["steps"][0]["id"].as_str().unwrap();
+    desk.shell(&format!("flockwork job {with_files}; flockwork job {step}")).await.success();
+    cluster.job_where(0, &flow, |job| job["uncollected"].is_null()).await;
+    assert_eq!(cluster.job_where(0, &with_files, |_| true).await["uncollected"], true);
+}

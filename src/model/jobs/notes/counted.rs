@@ -75,26 +75,30 @@ impl From<WordedNote> for CountedNote {
 
 /// The notes of many jobs, in the order of their first appearance.
 #[derive(Debug, Clone, Default)]
-pub struct Notes(Vec<CountedNote>);
+pub struct Notes {
+    counted: Vec<CountedNote>,
+    /// Whether one of the jobs [has outputs](Job::has_outputs), also a failed one.
+    pub has_outputs: bool,
+}
 
 impl Notes {
     pub fn as_slice(&self) -> &[CountedNote] {
-        &self.0
+        &self.counted
     }
 
     /// Returns whether the note has got an entry of its own.
     pub fn add(&mut self, added: &CountedNote) -> bool {
-        if let Some(equal) = self.0.iter_mut().find(|known| known.note.repeats(&added.note)) {
+        if let Some(equal) = self.counted.iter_mut().find(|known| known.note.repeats(&added.note)) {
             equal.count = equal.count.saturating_add(added.count);
             equal.similar = equal.similar.saturating_add(added.similar);
             return false;
         }
-        let mut of_kind = self.0.iter_mut().filter(|known| known.note.kind == added.note.kind);
+        let mut of_kind = self.counted.iter_mut().filter(|known| known.note.kind == added.note.kind);
         if let Some(last) = of_kind.nth(MAX_TEXTS_OF_KIND - 1) {
             last.similar = last.similar.saturating_add(added.jobs());
             return false;
         }
-        self.0.push(added.clone());
+        self.counted.push(added.clone());
         true
     }
 }
@@ -139,9 +143,11 @@ impl Job {
     }
 
     /// Like [`count_tasks`](Self::count_tasks). One write has both, so a reader that sees the end also sees all notes.
-    pub fn count_tasks_with_notes(&mut self, dot: Dot, progress: ArrayProgress, Notes(notes): Notes) {
+    pub fn count_tasks_with_notes(&mut self, dot: Dot, progress: ArrayProgress, notes: Notes) {
+        let Notes { counted: notes, has_outputs } = notes;
         let before = self.clock.clone();
         self.count_tasks(dot, progress);
+        self.has_part_outputs |= has_outputs && self.clock != before;
         if self.clock != before && !notes.is_empty() {
             let revision = progress.revision;
             let texts = notes.iter().map(|counted| WordedNote { note: None, ..counted.clone().into() }).collect();
@@ -167,7 +173,7 @@ mod tests {
         for note in CountedNote::of_job(&all, "id", None) {
             notes.add(&note);
         }
-        let counts: Vec<(u32, u32)> = notes.0.iter().map(|note| (note.count, note.similar)).collect();
+        let counts: Vec<(u32, u32)> = notes.counted.iter().map(|note| (note.count, note.similar)).collect();
         assert_eq!(counts, [(1_000, 0), (1, 0), (1, 0), (1, 0), (1, 0), (1, 995), (1, 0)]);
     }
 }

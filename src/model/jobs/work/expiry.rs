@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::{Fact, Row, Work};
 use crate::id::ObjectId;
+use crate::job::JobState;
 use crate::time::Timestamp;
 
 /// An unfinished job keeps its work for at least this long, which spans several hourly checks.
@@ -27,6 +28,16 @@ impl Work {
     pub fn is_spread(&self) -> bool {
         let has_parts = |fact: &Fact| fact.tasks().is_some() || !fact.steps().is_empty();
         self.members.len() > 1 && self.members.iter().any(|member| has_parts(&member.fact))
+    }
+
+    /// Returns the runs of a single job that have not succeeded, if its newest run has. Nobody needs their outputs.
+    pub fn replaced_failures(&self) -> Vec<ObjectId> {
+        let has_succeeded = self.members.last().is_some_and(|newest| newest.fact.state == JobState::Succeeded);
+        if !has_succeeded || self.is_spread() {
+            return Vec::new();
+        }
+        let facts = self.members.iter().map(|member| &member.fact);
+        facts.filter(|fact| matches!(fact.state, JobState::Failed | JobState::Cancelled)).map(|fact| fact.id).collect()
     }
 
     /// Returns the latest date of a member. An unfinished one counts as if it ended now.
@@ -60,5 +71,31 @@ impl Work {
             fact.last_hour.max(moving)
         };
         self.members.iter().filter_map(|member| hour_of(&member.fact)).max().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn only_a_later_success_replaces_failures() {
+        use JobState::{Cancelled, Failed, Running, Succeeded};
+        let id = |run: u64| ObjectId(u128::from(run) << 96);
+        for (states, replaced) in [
+            (&[Failed, Cancelled, Succeeded][..], &[1, 2][..]),
+            (&[Succeeded, Succeeded], &[]),
+            (&[Succeeded, Failed], &[]),
+            (&[Failed, Running], &[]),
+        ] {
+            let runs = (1..).zip(states).map(|(run, state)| {
+                let retry_of = (run > 1).then(|| id(run - 1));
+                Arc::new(Fact { retry_of, ..Fact::new(id(run), *state, Timestamp(run)) })
+            });
+            let replaced: Vec<ObjectId> = replaced.iter().copied().map(id).collect();
+            assert_eq!(Work::of(runs).replaced_failures(), replaced, "{states:?}");
+        }
     }
 }

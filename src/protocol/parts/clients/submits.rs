@@ -258,14 +258,9 @@ impl Clients {
         self.allowed_ttl = ttl;
     }
 
-    /// The longest time for which the role `submit` may keep a job.
-    pub(crate) fn longest_ttl(&self, base: &Base) -> Duration {
-        base.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl)
-    }
-
     /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
     fn check_ttl(&self, base: &Base, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
-        let most = self.longest_ttl(base);
+        let most = base.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
         if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }

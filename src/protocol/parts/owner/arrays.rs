@@ -31,9 +31,7 @@ impl Owner {
     /// Runs an array whose first task is due.
     pub(super) fn run_array(&mut self, base: &mut Base, pods: &Pods, now: Now, array: ObjectId) {
         let records = base.replica.records();
-        if !self
-            .arrays
-            .catch_up_on_notes(array, records.task_counts(array), |first| records.succeeded_tasks(array, first))
+        if !self.arrays.catch_up_on_notes(array, records.task_counts(array), |first| records.ended_tasks(array, first))
         {
             base.replica.schedule_review(array, Some(now.moment));
             return;
@@ -118,8 +116,8 @@ impl Owner {
         let Some(task_of) = task.submission.task_of else { return };
         let state = task.state();
         self.arrays.handle_task_state(task_of, state.is_terminal());
-        if state == JobState::Succeeded {
-            self.arrays.handle_success(task_of.array, task);
+        if state.is_terminal() {
+            self.arrays.handle_task_end(task_of.array, task);
         }
         if !self.arrays.handle_task_change(task_of.array)
             && base.cluster.decides_for(base.replica.records().partition_of(task.id))

@@ -8,8 +8,6 @@ pub(crate) mod seals;
 mod tests;
 mod uncollected;
 
-use std::time::Duration;
-
 use flockwork_model::config::Config;
 use flockwork_model::id::{Actor, ObjectId};
 use flockwork_model::time::{Moment, Now};
@@ -49,12 +47,12 @@ impl Retention {
     }
 
     /// Does the work that is due once in each `compare_interval`.
-    pub(crate) fn review(&mut self, base: &mut Base, flows: &Flows, submit_limit: Duration, now: Now) {
+    pub(crate) fn review(&mut self, base: &mut Base, flows: &Flows, now: Now) {
         self.ask_for_agreement(base, now);
         self.expire_objects(base, now);
         self.keep_needed_files(base, now);
         self.name_needed_jobs(base, flows, now);
-        self.keep_uncollected(base, submit_limit, now);
+        self.keep_uncollected(base, now);
     }
 
     /// Keeps one file or job for longer. Returns `false` if none is left.

@@ -1,4 +1,4 @@
-//! `Retention` keeps ended work from expiring while nobody has collected its files.
+//! `Retention` keeps ended work from expiring while nobody has collected its outputs.
 //!
 //! The owner treats such work as [needed](super::needed_jobs), and so begins its retention again when half of it has passed.
 //! A seal never names the whole 90 days, because an expiry cannot move back when the work is collected.
@@ -35,18 +35,16 @@ impl Uncollected {
 }
 
 impl Retention {
-    /// Checks some jobs of the round. `submit_limit` is the longest time for which the role `submit` may keep a job.
-    pub(super) fn keep_uncollected(&mut self, base: &mut Base, submit_limit: Duration, now: Now) {
+    /// Checks some jobs of the round.
+    pub(super) fn keep_uncollected(&mut self, base: &mut Base, now: Now) {
         let retention = base.cluster.config().retention;
         let Some(longest) = base.cluster.config().uncollected_retention else { return };
+        let submit_limit = base.cluster.config().uncollected_limit.unwrap_or(longest);
         let interval = retention / ROUNDS_PER_RETENTION;
         if self.uncollected.next_round <= now.moment && self.uncollected.to_check.is_empty() {
             self.uncollected.next_round = now.moment + interval;
-            let is_candidate = |held: &Held<'_>| {
-                // Arrays and flows have no attempts, and their parts have the files.
-                let may_have_files = held.summary.names_files() || !held.summary.has_attempts();
-                may_have_files && held.state().is_terminal() && !held.summary.is_task() && !held.summary.is_file()
-            };
+            let is_candidate =
+                |held: &Held<'_>| held.state().is_terminal() && !held.summary.is_task() && !held.summary.is_file();
             let candidates = base.replica.records().iter().filter(|(_, held)| is_candidate(held));
             self.uncollected.to_check = candidates.map(|(job, _)| job).collect();
         }
@@ -84,17 +82,23 @@ mod tests {
     use std::sync::Arc;
 
     use flockwork_model::array::{Array, ArrayProgress, TaskCounts};
+    use flockwork_model::config::Config;
     use flockwork_model::id::KeyId;
     use flockwork_model::job::Seal;
 
     use super::*;
-    use crate::parts::testing::{JOB, ME, NOW, after, base_with, config, job, record};
+    use crate::parts::testing::{JOB, ME, NOW, after, base_with, cluster_of, config, job, record};
 
     const DAY: Duration = Duration::from_hours(24);
 
     /// Returns for how many days an array with `--out` exists after its end. `change` gets it on each day.
     fn days_of_array(change: impl Fn(&mut Job, u32)) -> u32 {
+        days_with_limit(None, change)
+    }
+
+    fn days_with_limit(uncollected_limit: Option<Duration>, change: impl Fn(&mut Job, u32)) -> u32 {
         let mut base = base_with(&[]);
+        base.cluster = cluster_of(Config { uncollected_limit, ..config() }, &[]);
         let mut retention = Retention::new(NOW, ME, &config(), base.replica.records());
         let mut array = job(base.replica.next_dot());
         let spec = &mut Arc::make_mut(&mut array.submission).spec;
@@ -108,7 +112,7 @@ mod tests {
         let end = rounds.find(|now| {
             change(&mut array, (now.wall.since(NOW.wall).as_secs() / DAY.as_secs()) as u32);
             base.replica.save_and_push(&base.cluster, *now, array.clone());
-            retention.keep_uncollected(&mut base, DAY * 30, *now);
+            retention.keep_uncollected(&mut base, *now);
             while retention.keep_next_job(&mut base, *now) {}
             array = Job::clone(&record(&base));
             assert_eq!(array.id, JOB);
@@ -125,10 +129,26 @@ mod tests {
     }
 
     #[test]
-    fn chosen_times_and_the_limit_of_the_role_submit_stay() {
+    fn chosen_time_and_work_without_outputs_stay_as_they_are() {
         assert_eq!(days_of_array(|array, _| Arc::make_mut(&mut array.submission).spec.ttl = Some(DAY * 7)), 7);
         assert_eq!(days_of_array(|array, _| Arc::make_mut(&mut array.submission).spec.files_out.clear()), 7);
-        let days = days_of_array(|array, _| Arc::make_mut(&mut array.submission).spec.token_id = Some(KeyId(1)));
-        assert!((30..=34).contains(&days), "{days}");
+    }
+
+    #[test]
+    fn results_of_tasks_keep_their_array() {
+        let days = days_of_array(|array, _| {
+            Arc::make_mut(&mut array.submission).spec.files_out.clear();
+            array.has_part_outputs = true;
+        });
+        assert!((90..=94).contains(&days), "{days}");
+    }
+
+    #[test]
+    fn only_a_chosen_limit_shortens_the_time_of_the_role_submit() {
+        let sign = |array: &mut Job, _| Arc::make_mut(&mut array.submission).spec.token_id = Some(KeyId(1));
+        assert!((90..=94).contains(&days_with_limit(None, sign)));
+        assert!((30..=34).contains(&days_with_limit(Some(DAY * 30), sign)));
+        assert_eq!(days_with_limit(Some(DAY), sign), 7);
+        assert!((90..=94).contains(&days_with_limit(Some(DAY), |_, _| {})));
     }
 }
