@@ -177,7 +177,7 @@ pub(crate) const RM: &str = "\
 Examples:
   flockwork rm last
 
-This cannot be undone. An array or a flow includes its tasks and steps. \
+This cannot be undone, so in a terminal it asks before it deletes unread results. An array or a flow includes its tasks and steps. \
 Files that another job uses stay, and an upload over plain HTTP stays for a day.";
 
 pub(crate) const DF: &str = "\

@@ -81,6 +81,9 @@ pub struct JobSpaceView {
     /// When it is deleted. Null before its end.
     #[schema(value_type = Option<String>, format = DateTime)]
     pub kept_until: Option<Timestamp>,
+    /// True if nobody has collected its files, its checkpoint or its result.
+    #[serde(default)]
+    pub uncollected: bool,
 }
 
 /// The result of a removal.

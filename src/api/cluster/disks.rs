@@ -73,18 +73,31 @@ pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<Spa
         }
         stored_by(job)
     };
+    let mut uncollected = BTreeSet::new();
     let note = |job: &Job| {
+        if job.is_uncollected() {
+            uncollected.insert(job.id);
+        }
         let (space, title) = (user_space(job.spec().submitted_by.clone(), Stored::default()), job.spec().title());
         found.push((
-            JobSpaceView { id: job.id, title, space, kept_until: kept_until(job, retention) },
+            JobSpaceView {
+                id: job.id,
+                title,
+                space,
+                kept_until: kept_until(job, retention),
+                uncollected: job.has_outputs(),
+            },
             visit(job),
             job.has_tasks(),
+            // A step has the files, but its flow has the mark.
+            job.submission.flow.unwrap_or(job.id),
         ));
     };
     let mut is_complete = app.for_each_job(JobFilter::default(), note).await?;
     let (mut jobs, mut users) = (Vec::new(), BTreeMap::<_, Stored>::new());
     let add = |all: &mut Stored, own: Stored| all.iter_mut().zip(own).for_each(|(all, own)| all.extend(own));
-    for (job, mut stored, has_tasks) in found {
+    for (mut job, mut stored, has_tasks, whole) in found {
+        job.uncollected &= uncollected.contains(&whole);
         if has_tasks {
             let filter = JobFilter { array: Some(job.id), ..JobFilter::default() };
             is_complete &= app.for_each_job(filter, |task| add(&mut stored, visit(task))).await.unwrap_or(false);

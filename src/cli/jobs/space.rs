@@ -9,9 +9,11 @@ use flockwork_model::work::Reach;
 use flockwork_views::{JobSpaceView, JobView, NodeSpaceView, RemovalView, SpaceView, UserSpaceView, short_id};
 
 use super::with_spinner;
+use crate::client::Client;
 use crate::client::work::Works;
 use crate::job_names::Intent;
-use crate::output::error::{Outcome, exit};
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::question;
 use crate::output::render::{OutputForm, local_date_and_time, note, printable};
 use crate::session::Session;
 
@@ -49,7 +51,9 @@ pub(crate) async fn df(session: &Session) -> Outcome {
             };
             let job_row = |job: &JobSpaceView| {
                 let until = job.kept_until.map_or("-".to_owned(), local_date_and_time);
-                [vec![short_id(job.id)], cells(&job.space), vec![until, printable(&job.title).into_owned()]].concat()
+                let unread = if job.uncollected { "yes" } else { "-" }.to_owned();
+                [vec![short_id(job.id)], cells(&job.space), vec![unread, until, printable(&job.title).into_owned()]]
+                    .concat()
             };
             let tables = [
                 printer.format_table(
@@ -59,7 +63,7 @@ pub(crate) async fn df(session: &Session) -> Outcome {
                 ),
                 printer.format_table(&["USER", "INPUTS", "OUTPUTS"], &["USER"], users.iter().map(cells).collect()),
                 printer.format_table(
-                    &["JOB", "USER", "INPUTS", "OUTPUTS", "KEPT UNTIL", "NAME"],
+                    &["JOB", "USER", "INPUTS", "OUTPUTS", "UNREAD", "KEPT UNTIL", "NAME"],
                     &["NAME"],
                     jobs.iter().map(job_row).collect(),
                 ),
@@ -90,8 +94,18 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
     let names = session.find_all(&client, &args.jobs, Intent::Remove).await?;
     // A mistyped id must delete nothing.
     let (mut works, mut remarks) = (Works::new(&client), Vec::new());
+    let mut unread = Vec::new();
     for name in &names {
-        remarks.push(remark_on_removal(&mut works, &client.job(name).await?).await);
+        let job = client.job(name).await?;
+        remarks.push(remark_on_removal(&mut works, &job).await);
+        if question::can_ask() && job.state.is_terminal() && is_unread(&client, job).await? {
+            unread.push(name.as_str());
+        }
+    }
+    if !unread.is_empty()
+        && !question::confirm(&format!("Nobody has fetched the results of {}. Delete them?", unread.join(", ")))?
+    {
+        return Err(Failure::new(Kind::Failed, "nothing was removed"));
     }
     for (name, remark) in names.iter().zip(remarks) {
         let answer = with_spinner("removing", client.remove_files(name).within(ANSWER_TIMEOUT).raw()).await;
@@ -128,6 +142,14 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
         None => note("the space becomes free within a minute, except for files that other jobs use"),
     }
     Ok(exit::SUCCESS)
+}
+
+/// A task or a step has no mark of its own, so its array or flow decides.
+async fn is_unread(client: &Client, mut job: JobView) -> Result<bool, Failure> {
+    while let Some(whole) = job.array.or(job.flow) {
+        job = client.job(whole).await?;
+    }
+    Ok(job.uncollected)
 }
 
 /// Returns a sentence with the name and the user of a job, and with a retry that may need its files.

@@ -6,6 +6,7 @@ use std::fs;
 
 use super::Desk;
 use crate::cluster::Cluster;
+use crate::terminal::Terminal;
 
 #[tokio::test]
 #[ignore = ".ci/run"]
@@ -153,4 +154,25 @@ async fn result_of_a_step_is_collected_apart_from_files() {
     desk.shell(&format!("flockwork job {with_files}; flockwork job {step}")).await.success();
     cluster.job_where(0, &flow, |job| job["uncollected"].is_null()).await;
     assert_eq!(cluster.job_where(0, &with_files, |_| true).await["uncollected"], true);
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn df_marks_unread_results_and_rm_asks_in_a_terminal() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let (read, _) = submit(&cluster, &desk, "--name read --own-dir --out f -- sh -c 'echo 1 >f'").await;
+    let (unread, _) = submit(&cluster, &desk, "--name unread --array 1-2 --own-dir --out f -- sh -c 'seq 9 >f'").await;
+    let marks = format!("flockwork fetch {read} >&2; flockwork df | awk '/read$/ {{ print $NF, $5 }}'");
+    assert_eq!(desk.shell(&marks).await.success(), "unread yes\nread -\n");
+
+    assert_eq!(Terminal::start(&desk, "flockwork rm read").ends_after("").await, Some(0));
+    for (name, answer, code) in
+        [(format!("{unread}.1"), "\n", 1), (unread.clone(), "\n", 1), (unread.clone(), "y\n", 0)]
+    {
+        let mut terminal = Terminal::start(&desk, &format!("flockwork rm {name}"));
+        terminal.answers("", "Delete them? [y/N]").await;
+        assert_eq!(terminal.ends_after(answer).await, Some(code));
+        assert_eq!(cluster.job_where(0, &format!("{unread}.1"), |_| true).await["removed"] == true, code == 0);
+    }
 }
