@@ -115,9 +115,12 @@ pub(crate) fn has(job: &JobView, kind: NoteKind) -> bool {
 }
 
 /// Says if a failed job ran without its directory, for commands that do not print the whole reason.
+/// `parallel` prints no reason at all, so it also names the files that have stayed on the node.
 pub(crate) fn show_missing_directory(job: &JobView) {
     let mut notes = of_attempt(job);
-    notes.retain(|counted| counted.note.kind == NoteKind::MissingDirectory);
+    notes.retain(|counted| {
+        counted.note.kind == NoteKind::MissingDirectory || is_of_parallel(&job.spec) && counted.note.names_left_files()
+    });
     SHOWN.lock().show(level_of(job), job.id, &notes, options_of(job), true);
     suggest_sync(job);
 }

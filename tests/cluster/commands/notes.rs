@@ -117,6 +117,11 @@ async fn parallel_names_left_results_and_names_the_files_that_existed() {
     assert!(left.contains("like these: 1;") || left.contains("and 1 more"), "{left}");
     let replaced = said(&desk, "flockwork parallel --project gzip ::: a.txt").await;
     assert!(replaced.contains("1 file that it left stays on its node"), "{replaced}");
+    for (options, end) in [("", "true"), ("", "false"), ("--timeout 2", "sleep 600")] {
+        let line = format!("flockwork parallel --transfer {options} 'cp {{}} {{}}.gz; {end}' ::: a.txt || true");
+        let left = said(&desk, &line).await;
+        assert_eq!(left.matches("1 file that it left stays on its node").count(), 1, "{line}: {left}");
+    }
     let missed = said(&desk, "flockwork parallel --trc {.}.gz mv {} {}.gz ::: a.txt").await;
     assert!(missed.contains("--return `a.gz` matched no file: the working directory had `a.txt.gz`"), "{missed}");
 }

@@ -131,9 +131,12 @@ fn explain(task: &Task, job: &JobView) {
         let lacks_dir = notes::has(job, NoteKind::UnusableDirectory);
         let cure = if lacks_dir { "; with `--wd ...` or --trc, a task gets a directory of its own" } else { "" };
         note(&format!("task {} did not start: {reason}{cure}", task.number));
-    } else if job.timed_out {
+        return;
+    }
+    if job.timed_out {
         note(&format!("task {} has reached --timeout: {}", task.number, task.command));
-    } else if job.state == JobState::Failed {
+    }
+    if job.state == JobState::Failed {
         notes::show_missing_directory(job);
     }
 }
