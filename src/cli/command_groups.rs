@@ -19,7 +19,7 @@ const GROUPS: [(&str, &str); 9] = [
 const JOB_OPTIONS: [(&str, &str); 12] = [
     ("Everyday options", "sync name cpus mem gpus timeout retries env wait detach dry-run"),
     ("Many jobs", "arg-file array table parallel file each-node halt tasks-per-job job-per-line"),
-    ("Files", "data in out project files-from checkpoint cache keep-output"),
+    ("Files", "data in out project node-software files-from checkpoint cache keep-output"),
     ("Order", "after queue priority delay hold preemptible"),
     ("Nodes and resources", "require nodes launcher gpu-mem slots resource"),
     ("Process", "i tty stdin cwd own-dir secret user api umask limit"),
@@ -93,5 +93,16 @@ mod tests {
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);
+    }
+
+    /// An option that no group names would come first, under the heading "Job". "Options" has only `--help`.
+    #[test]
+    fn everyday_options_come_first() {
+        let mut program = with_grouped_help(crate::Cli::command());
+        for name in ["run", "submit"] {
+            let help = program.find_subcommand_mut(name).unwrap().render_long_help().to_string();
+            let headings = help.lines().filter(|line| line.ends_with(':') && !line.starts_with(' '));
+            assert_eq!(headings.take(3).collect::<Vec<_>>(), ["Arguments:", "Options:", "Everyday options:"], "{help}");
+        }
     }
 }
