@@ -11,14 +11,20 @@ import pytest
 PAGES = Path(__file__).parents[2] / "docs" / "use-from"
 
 
-def blocks(page: str) -> list[tuple[str, str]]:
-    """Returns the language and the text of each code block."""
-    return re.findall(r"^```(\w+)\n(.*?)^```$", (PAGES / page).read_text(), re.MULTILINE | re.DOTALL)
+def sections(page: str) -> dict[str, str]:
+    """Returns the text below each heading."""
+    parts = re.split(r"^## ", (PAGES / page).read_text().removeprefix("# "), flags=re.MULTILINE)
+    return {part.partition("\n")[0]: part for part in parts}
 
 
-@pytest.mark.parametrize("page", [*sorted(page.name for page in PAGES.glob("python*.md")), "scikit-learn.md"])
-def test_programs_print_what_the_page_shows(client: object, page: str, tmp_path: Path) -> None:
-    shown = blocks(page)
+def blocks(page: str, heading: str) -> list[tuple[str, str]]:
+    """Returns the language and the text of each code block below a heading."""
+    return re.findall(r"^```(\w+)\n(.*?)^```$", sections(page)[heading], re.MULTILINE | re.DOTALL)
+
+
+@pytest.mark.parametrize("heading", [heading for heading, text in sections("python.md").items() if "```python" in text])
+def test_programs_print_what_the_page_shows(client: object, heading: str, tmp_path: Path) -> None:
+    shown = blocks("python.md", heading)
     programs = [(text, shown[at + 1][1]) for at, (language, text) in enumerate(shown) if language == "python"]
     assert programs
     for program, output in programs:
@@ -28,7 +34,7 @@ def test_programs_print_what_the_page_shows(client: object, page: str, tmp_path:
 
 @pytest.mark.skipif(shutil.which("make") is None, reason="make is not installed")
 def test_make_runs_its_commands_as_jobs(client: object, tmp_path: Path) -> None:
-    text = dict(blocks("workflow-tools.md")[:2])
+    text = dict(blocks("workflow-tools.md", "make"))
     (tmp_path / "Makefile").write_text(text["make"])
     for name in "abc":
         (tmp_path / f"{name}.txt").write_text(name)

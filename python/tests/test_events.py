@@ -208,7 +208,7 @@ def test_offline_future_keeps_timeouts_and_fails_after_close(node: str, monkeypa
 
 @pytest.mark.timeout(480)
 def test_optuna_study_outlasts_three_minutes_offline(node: str) -> None:
-    (_, recipe), (_, output) = blocks("python-optuna.md")
+    (_, recipe), (_, output) = blocks("python.md", "Optuna")
     gate = "    import os; os.system('touch began; until test -e go; do sleep 1; done')\n"
     recipe = recipe.replace("flockrun.up(nodes=1)", "flockrun.Client()").replace("train(x):\n", f"train(x):\n{gate}")
     with contextlib.closing(Started("study", [sys.executable, "-c", recipe], node)) as study:

@@ -53,12 +53,14 @@ const PATIENCE: Duration = Duration::from_secs(90);
 pub(crate) const MACHINES: &str = "docs/operations/without-ssh.md";
 
 /// Pages whose nodes see neither the files of the user nor those of each other. This needs root.
-const WITHOUT_SHARED_DISK: [&str; 8] = [
+const WITHOUT_SHARED_DISK: [&str; 10] = [
+    "docs/coming-from/parallel.md",
     "docs/guide/arrays.md",
     "docs/guide/files.md",
     "docs/guide/hooks.md",
     "docs/guide/schedules.md",
     "docs/guide/sweeps.md",
+    "docs/operations/backup.md",
     "docs/operations/troubleshooting.md",
     "docs/reference/arrays.md",
     "docs/reference/files.md",
@@ -107,6 +109,7 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"\b\d{4}-\d\d-\d\dT[\d:.]+Z", "TIME"),
         (r"\b\d+\.\d+\.\d+\.\d+:\d+\b", "ADDRESS"),
         (r"\b\d+\.\d+\.\d+\b", "VERSION"),
+        (r"\bfwt_\w+", "TOKEN"),
         // Ids of jobs, nodes and rings, in full or shortened.
         (r"\b([0-9a-f]{32}|[0-9a-f]{16}|[0-9a-f]{12}|[0-9a-f]{8})\b", "ID"),
         // Job numbers for programs of Slurm.
