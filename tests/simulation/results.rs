@@ -173,7 +173,7 @@ pub fn step_with_files(name: &str, takes: Duration, source: Option<&str>) -> Ste
     Step { name: name.to_owned(), spec, after, files_from, ..Step::default() }
 }
 
-/// Starts a flow of the steps `split` and `train` on three nodes, and cuts off the node that runs `split`.
+/// Starts a flow of the steps `split` and `train` on three nodes, and cuts off the node that has run two thirds of `split`.
 ///
 /// Returns the flow, its steps and that node.
 pub fn cut_during_first_step(planted: Option<Bug>, seed: u64, takes: [Duration; 2]) -> (World, [ObjectId; 3], usize) {
@@ -184,6 +184,7 @@ pub fn cut_during_first_step(planted: Option<Bug>, seed: u64, takes: [Duration; 
     let flow = world.submit(0, Spec { steps, ..Spec::default() });
     let steps = world.merged(flow).expect("the submit was acknowledged").steps();
     let executor = world.wait_for_pod(steps[0].0);
+    world.run_for(takes[0] * 2 / 3);
     world.partition_network(&[executor]);
     (world, [flow, steps[0].0, steps[1].0], executor)
 }
@@ -200,8 +201,7 @@ pub fn node_returns_with_an_older_success(planted: Option<Bug>, seed: u64) -> (W
 
 /// Both sides finish `split`, but only the node that is cut off finishes `train`, with its own files of `split`.
 pub fn node_returns_with_a_later_step(planted: Option<Bug>, seed: u64) -> (World, [ObjectId; 3]) {
-    let (mut world, [flow, split, train], _) = cut_during_first_step(planted, seed, [SECOND * 30, SECOND * 25]);
-    world.run_for(SECOND * 60);
+    let (mut world, [flow, split, train], _) = cut_during_first_step(planted, seed, [SECOND * 30, SECOND * 15]);
     world.wait_until("both sides have finished the first step", |world| {
         world.ledger.runs_of(split).filter(|run| run.ended.is_some()).count() == 2
     });
