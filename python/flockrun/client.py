@@ -576,6 +576,8 @@ class AsyncClient:
                                 missing[part["attempt"]] = part["missing"]
                             continue
                         content = base64.b64decode(part["base64"]) if "base64" in part else part["text"].encode()
+                        if follow and part["stream"] == "stdout" and part.get("node"):
+                            one_run.senders.add((part["attempt"], part["node"]))
                         new = content[max(0, shown.get(place, 0) - part["offset"]) :]
                         shown[place] = max(shown.get(place, 0), part["offset"] + len(content))
                         if follow and new and part["stream"] == "stdout":
@@ -599,6 +601,7 @@ class AsyncClient:
         if ended.state == "succeeded" and ended.attempts:
             # The attempt that has succeeded may have printed nothing.
             await self._change_attempt(job, one_run, ended._counted["number"])
+            one_run.end_on(ended._counted["node"])
         if one_run.is_mixed:
             raise FlockworkError(
                 f"job {job[:12]} has started again and printed other output, so the lines so far mix its attempts\n"

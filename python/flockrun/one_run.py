@@ -11,6 +11,7 @@ class OneRun:
     def __init__(self) -> None:
         self.attempt = 0
         self.length = 0
+        self.senders: set[tuple[int, str]] = set()  # the number and the node of each attempt with output
         self._given = hashlib.sha256()
         self._repeated = hashlib.sha256()
         self._bytes_to_skip = 0
@@ -31,6 +32,10 @@ class OneRun:
         self._given.update(new)
         self.length += len(new)
         return new
+
+    def end_on(self, node: str) -> None:
+        """Takes the node of the attempt that counts. In a network partition, another one can have had the same number."""
+        self._differs |= any(number == self.attempt and sender != node for number, sender in self.senders)
 
     @property
     def is_mixed(self) -> bool:

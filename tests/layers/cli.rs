@@ -465,6 +465,27 @@ fn output_continues_on_another_node() {
 }
 
 #[test]
+fn output_of_two_attempts_with_one_number_is_whole_or_an_error() {
+    let node = FakeNode::new(|line, _, _| {
+        let piece = |node, text| json!({"stream": "stdout", "attempt": 1, "node": node, "offset": 0, "text": text});
+        let attempt = |node, counts| json!({"number": 1, "node": node, "phase": "succeeded", "counts": counts});
+        if line.contains("/logs") {
+            let end = json!({"end": true, "state": "succeeded"});
+            reply(200, format!("{}\n{}\n{end}\n", piece("0000000a", "a\n"), piece("0000000b", "of b\n")))
+        } else if line.starts_with("POST") {
+            submitted()
+        } else {
+            let attempts = [attempt("0000000a", false), attempt("0000000b", true)];
+            json_reply(200, &ended(json!({"state": "succeeded", "exit_code": 0, "attempts": attempts})))
+        }
+    });
+    let all = Home::new().flockwork(&["logs", "--attempt", "all", "--addr", &node.addr(), JOB]).assert().code(0);
+    assert_eq!(stdout_of(&all), "a\nof b\n");
+    let run = Home::new().flockwork(&["run", "--addr", &node.addr(), "--", "x"]).assert().code(125);
+    assert!(stderr_of(&run).contains("output of one whole attempt"), "{}", stderr_of(&run));
+}
+
+#[test]
 fn empty_stream_that_a_stopping_node_could_not_read_is_not_missing() {
     let piece = json!({"stream": "stdout", "attempt": 1, "offset": 0, "text": "one\n"});
     let missing = json!({"stream": "stderr", "attempt": 1, "node_name": "n2", "missing": "this node is shutting down",

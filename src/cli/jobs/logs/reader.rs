@@ -12,7 +12,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use flockwork_model::attempt::Phase;
-use flockwork_model::id::ObjectId;
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, LogLine, MissingOutput, Word};
@@ -131,6 +131,8 @@ pub(crate) struct LogReader<'a> {
     is_cwd_on_no_node: bool,
     /// Whether [`follow`](Self::follow) continues after this output, and may complete its last line.
     pub(super) is_followed_later: bool,
+    /// The number and the node of each attempt that has sent output. In a network partition, two attempts can get one number.
+    senders: BTreeSet<(u32, NodeId)>,
     /// The first attempt of which output was shown.
     first_attempt: Option<u32>,
     /// The newest attempt of which output was shown.
@@ -169,6 +171,7 @@ impl<'a> LogReader<'a> {
             checks_cwd: false,
             is_cwd_on_no_node: false,
             is_followed_later: false,
+            senders: BTreeSet::new(),
             first_attempt: None,
             newest_attempt: None,
             succeeded_job: None,
@@ -280,7 +283,10 @@ impl<'a> LogReader<'a> {
             }
             self.read_survivor(&job).await?;
             self.clear_spinner();
+            let has_output_of_twin = self.one_run.is_some()
+                && job.representative_attempt().is_some_and(|counted| self.has_twin(counted.number, counted.node));
             self.finish_one_run().await?;
+            self.is_mixed |= has_output_of_twin;
             return Ok(job);
         }
     }
@@ -325,6 +331,7 @@ impl<'a> LogReader<'a> {
                 // Nothing was printed, so the reader begins again.
                 self.queued.clear();
                 self.shown_until.clear();
+                self.senders.clear();
                 self.missing.clear();
                 self.first_attempt = None;
                 self.newest_attempt = None;
@@ -437,7 +444,20 @@ impl<'a> LogReader<'a> {
         self.print_rest(true).await
     }
 
+    /// Whether another node has sent output under the number of this attempt.
+    fn has_twin(&self, attempt: u32, node: NodeId) -> bool {
+        self.senders.iter().any(|(number, sender)| *number == attempt && *sender != node)
+    }
+
     fn handle_line(&mut self, parsed: LogLine, line: &[u8]) -> Result<(), Failure> {
+        if let LogLine::Text { attempt, node: Some(node), .. } | LogLine::Bytes { attempt, node: Some(node), .. } =
+            parsed
+            && self.senders.insert((attempt, node))
+            && self.has_twin(attempt, node)
+        {
+            // The offsets of the twin begin at zero again.
+            self.shown_until.retain(|(number, _), _| *number != attempt);
+        }
         match parsed {
             LogLine::Text { stream, attempt, offset, at, text, .. } => {
                 self.show(&Piece { stream, attempt, offset, at, bytes: text.into_bytes() }, line);
