@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use clap::Args;
 use flockwork_model::array::Row;
+use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::{Timestamp, duration};
