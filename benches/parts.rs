@@ -359,6 +359,7 @@ mod peer {
                         | Effect::FetchBlob { .. }
                         | Effect::PublishEvent { .. }
                         | Effect::DeleteJobFiles(_)
+                        | Effect::HoldFiles(_)
                         | Effect::DeleteCachedFiles(_)
                         | Effect::EraseDeleted
                         | Effect::ReleaseLog { .. }

@@ -632,6 +632,7 @@ impl NodeLoop {
                     let _ = self.outputs.events.send((node, event));
                 }
                 Effect::DeleteJobFiles(job) => self.services.executor.sweep(job),
+                Effect::HoldFiles(directory) => self.services.executor.hold_files(directory),
                 Effect::DeleteCachedFiles(files) => {
                     self.services.executor.delete_cached_files(&files);
                     self.services.store.erase_deleted();

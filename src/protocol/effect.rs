@@ -102,6 +102,8 @@ pub enum Effect {
     LogEvent(Event),
     /// Delete the local logs and work directories of a job, because its record was deleted from the cluster.
     DeleteJobFiles(ObjectId),
+    /// Add a use to this saved directory and its files. Its attempt may run on, and would free them with its next save.
+    HoldFiles(FileRef),
     /// Delete the copies of these stored files in the cache of inputs, because the cluster has freed them.
     DeleteCachedFiles(Vec<ObjectId>),
     /// Erase the bytes of deleted rows from the database, because this node may once have held a job that was removed.

@@ -916,7 +916,11 @@ impl World {
                 let other = self.nodes.iter().find(|other| other.addr == addr).map(|other| other.id);
                 self.compare_with(node, other.as_slice());
             }
-            Effect::LogEvent(_) | Effect::DeleteJobFiles(_) | Effect::DeleteCachedFiles(_) | Effect::EraseDeleted => {}
+            Effect::LogEvent(_)
+            | Effect::DeleteJobFiles(_)
+            | Effect::HoldFiles(_)
+            | Effect::DeleteCachedFiles(_)
+            | Effect::EraseDeleted => {}
         }
     }
 

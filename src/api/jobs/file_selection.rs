@@ -225,10 +225,8 @@ async fn live_files(app: &App, job: &Job) -> Result<Selected, ApiError> {
     let attempt = job.attempts.get(&key.claim).map(|attempt| &**attempt);
     let (calls, _slot) = (app.handle().calls()?, app.long_slot()?);
     let storing = app.stop().run_until_cancelled(calls.store_live_files(node, key, FilesFor::Client));
-    let mut layers = job.file_layers_up_to(job.continued_attempts(attempt).get(1).copied());
-    if attempt.is_some_and(|attempt| attempt.has_whole_directory) {
-        layers.clear();
-    }
+    let in_layers = attempt.filter(|attempt| !attempt.has_whole_directory);
+    let mut layers = in_layers.map(|attempt| job.file_layers_before(attempt)).unwrap_or_default();
     let error = match storing.await.ok_or_else(shutting_down)? {
         Ok(stored) => {
             layers.extend(stored.directory);

@@ -422,7 +422,10 @@ fn attempts_of(record: &Job, names: Names<'_>, most: usize) -> (Vec<AttemptView>
         let mut view = attempt_view(attempt, names, overlaps, times.get(dot).copied());
         if counted.is_some_and(|counted| counted.claim == attempt.claim) {
             view.counts = true;
-            view.notes.extend(record.note_of_replaced_result());
+            if let Some(note) = record.note_of_replaced_result() {
+                view.reason = format!("{}; {note}", view.reason);
+                view.notes.push(note);
+            }
         }
         view
     });

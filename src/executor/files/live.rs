@@ -19,6 +19,7 @@ use crate::drivers::foreign_files;
 use crate::pod::Pod;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
+use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodEvent;
@@ -130,6 +131,16 @@ fn for_other_node(SavedFiles { directory, notes }: SavedFiles) -> StoredFiles {
 }
 
 impl Executor {
+    /// Adds a use to a saved directory and its files in the background, so that a later save does not free them.
+    pub fn hold_files(&self, directory: FileRef) {
+        let Some(store) = self.core.files.get().cloned() else { return };
+        self.core.tasks.spawn(async move {
+            if let Err(error) = store.hold(directory, Purpose::SUBMIT).await {
+                warn!(%error, "cannot keep the files of the checkpoint from which a job continues");
+            }
+        });
+    }
+
     /// Stores the files of a running pod as they are now, or those that an ended pod could not store.
     ///
     /// # Errors

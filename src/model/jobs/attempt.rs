@@ -212,6 +212,9 @@ pub struct Attempt {
     /// The files that belong to the last checkpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint_files: Option<CheckpointFiles>,
+    /// The directories that the attempt of `continues` had handed on when this one started, if it was lost then. It may have run on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub continued_files: Vec<FileRef>,
     /// The claim of the attempt from whose checkpoint this one has started. Only jobs with `files_out` record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub continues: Option<Dot>,
@@ -438,6 +441,7 @@ impl Attempt {
         self.was_read |= other.was_read;
         keep_greater_bytes(&mut self.cause, &other.cause);
         keep_greater_bytes(&mut self.checkpoint_files, &other.checkpoint_files);
+        keep_greater_bytes(&mut self.continued_files, &other.continued_files);
         keep_greater_bytes(&mut self.continues, &other.continues);
         keep_greater_bytes(&mut self.end_notes, &other.end_notes);
         keep_greater_bytes(&mut self.file_times, &other.file_times);

@@ -6,6 +6,7 @@
 //! - Each attempt stores only its own files: at each checkpoint, and at its end.
 //! - The files at the end of an interrupted or lost attempt are *leftovers*: they may be half written.
 //! - An attempt hands on the files of its end, or those of its last checkpoint if it has leftovers.
+//! - A lost attempt may run on behind a network partition. So its successor records at its start which files it has got.
 //! - The last attempt lays the files of its end on top, also after a failure, unless it was lost.
 //! - Leftovers lie below all other files if their attempt is the last one, or if its checkpoint lacks files.
 //!
@@ -61,6 +62,13 @@ impl FileLayers {
         lowest.chain(self.finished.iter().copied()).collect()
     }
 
+    /// Drops what earlier attempts have stored since `attempt` has replaced them.
+    fn go_back_to_start_of(&mut self, attempt: &Attempt) {
+        if !attempt.continued_files.is_empty() {
+            self.finished.clone_from(&attempt.continued_files);
+        }
+    }
+
     fn add(&mut self, attempt: &Attempt, is_last: bool) {
         if attempt.has_whole_directory {
             // A node that has gone back to version 0.8.0 may have left the files of its last save to its end.
@@ -70,6 +78,7 @@ impl FileLayers {
             *self = Self { finished: Vec::from_iter(directory), leftovers: Vec::new() };
             return;
         }
+        self.go_back_to_start_of(attempt);
         let ends_on_top = is_last && attempt.phase() != Phase::Lost;
         let Some(directory) = attempt.leftovers().filter(|_| !ends_on_top) else {
             return self.finished.extend(attempt.file_layers());
@@ -104,7 +113,8 @@ impl Attempt {
 
     /// The directories that any reader may need.
     pub(crate) fn kept_directories(&self) -> impl Iterator<Item = FileRef> + '_ {
-        self.directories(self.leftovers().is_some() || self.has_whole_directory)
+        let own = self.directories(self.leftovers().is_some() || self.has_whole_directory);
+        own.chain(self.continued_files.iter().copied())
     }
 
     /// Whether the attempt hands on fewer or older files than it wrote before its last checkpoint.
@@ -162,6 +172,27 @@ impl Job {
     #[doc(hidden)]
     pub fn file_layers_up_to(&self, saver: Option<&Attempt>) -> Vec<FileRef> {
         self.layers_up_to(saver, false).stacked()
+    }
+
+    /// The directories that lie below the own files of `attempt`, the lowest first.
+    #[doc(hidden)]
+    pub fn file_layers_before(&self, attempt: &Attempt) -> Vec<FileRef> {
+        let mut layers = self.layers_up_to(self.continued_attempts(Some(attempt)).get(1).copied(), false);
+        layers.go_back_to_start_of(attempt);
+        layers.stacked()
+    }
+
+    /// The value of [`Attempt::continued_files`] for an attempt that now continues the one with the claim `saver`.
+    ///
+    /// It is empty if the checkpoint lacks files, because the lost attempt may still deliver them.
+    #[doc(hidden)]
+    pub fn files_to_continue(&self, saver: Dot) -> Vec<FileRef> {
+        match self.attempts.get(&saver) {
+            Some(saver) if saver.phase() == Phase::Lost && !saver.lacks_files() => {
+                self.layers_up_to(Some(saver), false).finished
+            }
+            Some(_) | None => Vec::new(),
+        }
     }
 
     /// The directories with which an attempt starts, if it continues from the checkpoint of the attempt with this claim.

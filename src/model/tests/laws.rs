@@ -422,6 +422,7 @@ impl Choices {
             directory: choose.maybe(Self::file),
             is_behind: choose.flag(),
         });
+        attempt.continued_files = self.list(Self::file);
         attempt.continues = self.maybe(Self::dot);
         attempt.end_notes = self.list(Self::note);
         attempt.file_times = self.maybe(|choose| FileTimes {

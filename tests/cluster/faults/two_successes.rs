@@ -1,4 +1,4 @@
-//! Tests which files count if a step has succeeded on both sides of a network partition.
+//! Tests which files count if a job has run on both sides of a network partition.
 
 use std::fs;
 
@@ -85,6 +85,7 @@ async fn flow_is_incomplete_until_its_retry_if_a_step_has_read_files_that_do_not
     assert_eq!(cluster.ended(cut.cut_off, &cut.train).await["state"], "succeeded");
 
     assert_eq!(cut.heal(&cluster).await["incomplete"], true);
+    assert!(desk.shell(&format!("flockwork job {}", cut.split)).await.success().contains("(counts)"));
     let flow = &cut.flow;
     for command in [format!("wait {}", cut.split), format!("wait {flow}"), format!("fetch {flow} --to mixed")] {
         let result = desk.shell(&format!("flockwork {command}")).await;
@@ -92,4 +93,39 @@ async fn flow_is_incomplete_until_its_retry_if_a_step_has_read_files_that_do_not
     }
     let script = format!("flockwork retry {flow} --wait; flockwork fetch {flow}; cmp split/split train/model");
     desk.shell(&script).await.success();
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn parts_that_a_lost_attempt_saves_during_a_cut_do_not_join_those_of_its_successor() {
+    let cluster = Cluster::with(3, |_| SETTINGS.to_owned()).await;
+    let desk = Desk::at(&cluster);
+    // Each part has another name in each run, and each save replaces the file `newest`.
+    let script = format!(
+        "save() {{ echo $1 > part-$1-$$; echo $1 > newest-$FLOCKWORK_ATTEMPT; echo $1 | {program} pod checkpoint -; }}
+        test -e \"$FLOCKWORK_CHECKPOINT_FILE\" || save 1
+        until test -e {go}; do sleep 0.1; done; save 2; save 3",
+        program = env!("CARGO_BIN_EXE_flockwork"),
+        go = desk.path("go").display(),
+    );
+    let spec =
+        json!({"command": ["sh", "-c", script], "files_out": ["part-*", "newest-*"], "require": {"node!": "node-0"}});
+    let id = cluster.submit(0, spec).await;
+    let cut_off = cluster.runs_on(0, &id).await;
+    cluster.job_where(0, &id, |job| job["checkpoint"].is_object()).await;
+    cluster.converge().await;
+    cluster.cut_off(&[cut_off]).await;
+    cluster.sees(cut_off, 0, "down").await;
+    cluster.job_where(0, &id, |job| job["attempts"][1]["phase"] == "running").await;
+    fs::write(desk.path("go"), "").unwrap();
+    for via in [0, cut_off] {
+        assert_eq!(cluster.ended(via, &id).await["state"], "succeeded");
+    }
+    desk.shell(&format!("flockwork fetch {id} --to during")).await.success();
+
+    cluster.heal().await;
+    cluster.converge().await;
+    cluster.job_where(0, &id, |job| job["final"] == true).await;
+    let script = format!("flockwork fetch {id} --to after >&2; diff -r during after; cat after/part-* after/newest-1");
+    assert_eq!(desk.shell(&script).await.success(), "1\n2\n3\n1\n");
 }

@@ -58,6 +58,7 @@ impl ExportedJob {
             if !with_files.contains(&attempt.fence()) {
                 attempt.files = None;
                 attempt.checkpoint_files = None;
+                attempt.continued_files.clear();
             }
         }
         Self { record, blobs: Vec::new() }

@@ -89,3 +89,13 @@ fn attempts_of_0_4_0_need_only_the_directories_that_it_has_kept() {
     let job = job_of(&[(0, 10, 11, Phase::Failed), (1, 20, 21, Phase::Lost), (2, 30, 31, Phase::Succeeded)]);
     assert_eq!((ids(job.file_layers()), ids(job.files())), (vec![11, 20, 31], vec![11, 20, 21, 31]));
 }
+
+#[test]
+fn lost_attempt_that_has_run_on_hands_on_only_the_files_that_its_successor_has_got() {
+    let at_start = job_of(&[(0, 10, 0, Phase::Lost)]).files_to_continue(dot(1));
+    let mut job = job_of(&[(0, 11, 12, Phase::Stopped), (1, 20, 21, Phase::Succeeded)]);
+    job.update_attempt(dot(3), dot(2), |attempt| attempt.continued_files = at_start);
+    assert_eq!(ids(job.file_layers()), [10, 21]);
+    assert_eq!(ids(job.file_layers_before(&job.attempts[&dot(2)])), [10]);
+    assert!(ids(job.files()).contains(&10));
+}

@@ -63,6 +63,7 @@ impl Job {
             round: None,
             cause: None,
             checkpoint_files: None,
+            continued_files: Vec::new(),
             continues: None,
             end_notes: Vec::new(),
             file_times: None,

@@ -108,7 +108,11 @@ impl Job {
     pub fn is_reusable(&self) -> bool {
         let is_cached = self.spec().cache && self.kind() == Kind::Job;
         let may_be_victim = || self.notes().iter().any(|counted| counted.note.kind == NoteKind::UnexplainedKill);
+        // Another success may have replaced the original since, and this copy cannot know that.
+        let is_copy_from_cut =
+            self.reused.is_some() && self.counted_success().is_some_and(|(_, attempt)| attempt.was_cut_off());
         is_cached
+            && !is_copy_from_cut
             && self.state() == JobState::Succeeded
             && !self.is_removed()
             && !self.is_incomplete()
@@ -125,9 +129,9 @@ impl Job {
         let mut attempt = Attempt { result, is_accepted: false, was_read: false, ..shown.clone() };
         attempt.claim.queue_fence = None;
         if shown.continues.is_some() {
-            let earlier = self.file_layers_up_to(self.continued_attempts(Some(shown)).get(1).copied());
             attempt.continues = None;
-            attempt.reused_files = earlier;
+            attempt.continued_files.clear();
+            attempt.reused_files = self.file_layers_before(shown);
         }
         let reuse = Reuse { claim, origin, origin_task, source: self.id, holder };
         Some(EqualJob { key, reuse, attempt })

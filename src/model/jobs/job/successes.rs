@@ -57,10 +57,12 @@ impl Job {
     #[doc(hidden)]
     pub fn note_of_replaced_result(&self) -> Option<Note> {
         let subject = if self.has_replaced_part { "one of its jobs" } else { "it" };
+        // After a retry of the step alone, the later steps would still have the old files.
+        let retry = if self.submission.flow.is_some() { "retry FLOW" } else { "retry" };
         self.has_replaced_result().then(|| {
             let text = format!(
                 "{subject} has succeeded twice while the network was cut, and the files that do not count were read: \
-                 `flockwork retry` runs it again"
+                 `flockwork {retry}` runs it again"
             );
             Note::new(NoteKind::ReplacedResult, text)
         })
@@ -138,6 +140,16 @@ mod tests {
         let result = ResultRef::posted(1, Blob::new("of the other side").reference());
         job.save_result_and_tails(dot(99), dot(10), Some(result), LogTails::default());
         assert_eq!(job.result(), None);
+    }
+
+    #[test]
+    fn copy_of_a_success_from_the_small_side_of_a_cut_is_not_offered() {
+        for is_cut_off in [false, true] {
+            let (mut original, mut copy) = (job(&[""]), job(&[]));
+            original.update_attempt(dot(99), dot(10), |attempt| attempt.cut_off = is_cut_off);
+            copy.reuse(dot(100), &original.offer_for_reuse(original.cache_key().unwrap(), NodeId(1)).unwrap());
+            assert_eq!(copy.is_reusable(), !is_cut_off);
+        }
     }
 
     #[test]

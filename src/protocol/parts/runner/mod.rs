@@ -24,7 +24,7 @@ use flockwork_model::wire::Message;
 use self::kept_work::{announce_save, note_checkpoint_files, note_few_copies, note_unstored_files};
 use self::ranks::OwnRanks;
 use crate::early_claims::EarlyClaims;
-use crate::effect::PodEvent;
+use crate::effect::{Effect, PodEvent};
 use crate::parts::base::Base;
 use crate::pods::Pods;
 use crate::usage::UsageMeter;
@@ -62,6 +62,7 @@ impl Runner {
                 if self.follower_number(base, key).is_none() {
                     let start_note = self.pods.start_note(key.claim);
                     let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
+                    let mut continued_files = Vec::new();
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
                         let notes: Vec<_> =
                             start_note.into_iter().chain(checkpoint_notes::advice(record, key.claim)).collect();
@@ -73,10 +74,17 @@ impl Runner {
                         }
                         if has_path {
                             record.update_attempt(dot, key.claim, |attempt| attempt.has_whole_directory = true);
-                        } else if continues.is_some() && record.spec().keeps_files() {
-                            record.update_attempt(dot, key.claim, |attempt| attempt.continues = continues);
+                        } else if let Some(saver) = continues.filter(|_| record.spec().keeps_files()) {
+                            continued_files = record.files_to_continue(saver);
+                            record.update_attempt(dot, key.claim, |attempt| {
+                                attempt.continues = continues;
+                                attempt.continued_files.clone_from(&continued_files);
+                            });
                         }
                     });
+                    if let Some(directory) = continued_files.pop() {
+                        base.replica.emit(Effect::HoldFiles(directory));
+                    }
                 }
             }
             PodEvent::Recovering { key } => self.handle_recovering_pod(now, key),
