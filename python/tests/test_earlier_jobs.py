@@ -48,7 +48,7 @@ def test_keys_and_caches_of_the_previous_release_stay_valid(tmp_path: Path) -> N
     for directory in [package, tmp_path / "project", tmp_path / "edited"]:
         directory.mkdir(parents=True)
     (tmp_path / "main.py").write_text(PROGRAM)
-    commit = (ROOT / "tests/releases/0.8.0/commit").read_text().strip()
+    commit = (ROOT / "tests/releases/0.9.0/commit").read_text().strip()
     archive = subprocess.check_output(["git", "archive", f"{commit}:python/flockrun"], cwd=ROOT)
     subprocess.run(["tar", "x"], input=archive, cwd=package, check=True)
 

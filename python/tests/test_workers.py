@@ -628,7 +628,7 @@ def test_worker_of_the_previous_release_serves_this_executor(new_executor, tmp_p
     """`flockwork upgrade` does not replace the package on the nodes."""
     root, old = Path(__file__).parents[2], tmp_path / "flockrun"
     old.mkdir()
-    commit = (root / "tests/releases/0.8.0/commit").read_text().strip()
+    commit = (root / "tests/releases/0.9.0/commit").read_text().strip()
     archive = subprocess.check_output(["git", "archive", f"{commit}:python/flockrun"], cwd=root)
     subprocess.run(["tar", "x"], input=archive, cwd=old, check=True)
     monkeypatch.chdir(tmp_path)

@@ -274,7 +274,6 @@ async fn job_of_colleague(client: &Client, name: &str) -> Option<(String, String
 }
 
 async fn expiry_text(client: &Client) -> String {
-    // Nodes of 0.8.0 do not say how long they keep jobs.
     let period = match client.nodes().await.ok().and_then(|view| view.retention_seconds) {
         Some(seconds) => format!("{} after their end", humantime::format_duration(Duration::from_secs(seconds))),
         None => "after the --retention of the nodes".to_owned(),

@@ -18,7 +18,7 @@ pub struct ImpactView {
     /// True if no job would be lost, and every running job could run on another node. Also false if some nodes did not
     /// answer.
     pub safe: bool,
-    /// A loss that no number shows: the node is absent and has the only copies of jobs, or is too old to name its long logs.
+    /// A loss that no number shows: the node is absent and has the only copies of jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// The jobs that run on the node.

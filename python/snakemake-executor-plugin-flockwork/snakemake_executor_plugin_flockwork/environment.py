@@ -16,7 +16,6 @@ from .transfers import upload_period
 OBSTACLES = {
     "no_program": "the program flockwork is not installed here",
     "no_environment": "Snakemake is not in a virtual environment or one of conda",
-    "old_node": "a node still runs 0.8.0",
 }
 
 

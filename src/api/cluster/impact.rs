@@ -13,7 +13,6 @@ use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, NodePath};
 use crate::http::json::Json;
-use flockwork_model::features::{KEEPS_LONG_LOGS, LOG_COPIES_LEVEL};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{MemberState, majority_in_reach};
@@ -102,8 +101,7 @@ pub(crate) async fn impact(
     view.safe &= long_logs.as_ref().is_some_and(BTreeSet::is_empty);
     view.jobs.long_logs.extend(long_logs.unwrap_or_default());
     // The owners count only the records that they have.
-    let is_old = member.is_live() && member.info.feature_level < LOG_COPIES_LEVEL;
-    view.warning = is_old.then(|| KEEPS_LONG_LOGS.to_owned()).or(snapshot.assessment.unreached.loss_without(node));
+    view.warning = snapshot.assessment.unreached.loss_without(node);
     view.safe &= view.jobs.unstored.is_empty() && view.warning.is_none();
     Ok(Json(view))
 }

@@ -199,7 +199,7 @@ pub(crate) async fn retry(
     body: Bytes,
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
-    let from = submitted_from(&app, &headers)?;
+    let from = submitted_from(&headers)?;
     let _turn = app.turn(Work::BulkRequest).await;
     let RetryBody {
         jobs,

@@ -32,7 +32,6 @@ pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result
         return Err(ApiError::invalid(CHECK_CWD_HEADER, "must be `true`, or be left out"));
     }
     spec.validate()?;
-    // Beside an older member, the spec lacks the field. The newer members can still compare the directory.
     let origin = super::origin::cwd_origin(headers)?.or_else(|| spec.cwd_origin.clone());
     let path = match &spec.cwd {
         Some(cwd) if spec.array.is_none() || spec.cwd_optional => Some(cwd.clone()),
@@ -41,22 +40,12 @@ pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result
     };
     let Some(path) = path else { return Ok(()) };
     let is_restricted = Requester::current().role() != Some(Role::Admin);
-    let names_file = origin.as_ref().is_some_and(|origin| origin.needed_for.is_some());
     let question = LacksDirectory { path: path.clone(), is_restricted, origin };
     let calls = app.handle().calls()?;
-    let deadline = tokio::time::Instant::now() + CHECK_TIMEOUT;
-    if tokio::time::timeout_at(deadline, calls.all_lack_directory(question.clone())).await == Ok(true) {
+    if tokio::time::timeout(CHECK_TIMEOUT, calls.all_lack_directory(question)).await == Ok(true) {
         return Err(ApiError::conflict(format!("no live node has the directory {path}"))
             .with_field(CHECK_CWD_HEADER)
             .with_hint("set cwd_optional, and leave out this header"));
-    }
-    // A job without the field would start in any directory at this path, unless its user has chosen the nodes.
-    let may_start_in_copy = names_file && spec.require.is_empty() && !super::origin::can_store_cwd_origin(app);
-    if may_start_in_copy && tokio::time::timeout_at(deadline, calls.any_has_other_directory(question)).await == Ok(true)
-    {
-        let message = format!("a node has another directory than yours at {path}, and the job could start there");
-        return Err(ApiError::conflict(message)
-            .with_hint("add --sync, or upgrade the remaining nodes, so that jobs can avoid that directory"));
     }
     Ok(())
 }

@@ -1,13 +1,11 @@
-//! `Origin` copies the headers about the client of a submit into its specs, if all members can store them.
+//! `Origin` copies the headers about the client of a submit into its specs.
 
 use std::time::Duration;
 
 use axum::http::HeaderMap;
 use serde::de::DeserializeOwned;
 
-use flockwork_model::features::MIN_FEATURE_LEVEL;
 use flockwork_model::id::ObjectId;
-use flockwork_model::member::Member;
 use flockwork_model::request::JobDraft;
 use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, SUBMITTED_FROM_HEADER, Spec, SubmittedFrom};
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
@@ -18,9 +16,6 @@ use crate::http::errors::ApiError;
 
 /// The limit of Linux for the name of an OS user.
 const MAX_OS_USER_BYTES: usize = 32;
-
-/// The feature level of the fields `cwd_origin` and `submitted_from`.
-const CWD_ORIGIN_LEVEL: u16 = 8;
 
 /// Enough for two paths of the greatest length. Each job of the request stores a copy.
 const MAX_HEADER_BYTES: usize = 10 << 10;
@@ -48,9 +43,7 @@ impl<'a> Origin<'a> {
             Some(job) => with_submitters(app, job).await,
             None => Vec::new(),
         };
-        let mut cwd = cwd_origin(headers)?;
-        cwd.take_if(|_| !can_store_cwd_origin(app));
-        Ok(Self { os_user, jobs, cwd, from: submitted_from(app, headers)? })
+        Ok(Self { os_user, jobs, cwd: cwd_origin(headers)?, from: submitted_from(headers)? })
     }
 
     pub(super) fn draft(&self, mut spec: Spec) -> JobDraft {
@@ -73,20 +66,12 @@ impl<'a> Origin<'a> {
     }
 }
 
-/// An older member acts on no job with an unknown field. That also counts for one that is away and may return.
-pub(super) fn can_store_cwd_origin(app: &App) -> bool {
-    let is_older = |member: &Member| (MIN_FEATURE_LEVEL..CWD_ORIGIN_LEVEL).contains(&member.info.feature_level);
-    !app.handle().snapshot().view.values().any(is_older)
-}
-
 pub(super) fn cwd_origin(headers: &HeaderMap) -> Result<Option<Box<CwdOrigin>>, ApiError> {
     json_header(headers, CWD_ORIGIN_HEADER, "CwdOrigin")
 }
 
-/// Returns `None` while a member could not store the value.
-pub(super) fn submitted_from(app: &App, headers: &HeaderMap) -> Result<Option<Box<SubmittedFrom>>, ApiError> {
-    let from = json_header(headers, SUBMITTED_FROM_HEADER, "SubmittedFrom")?;
-    Ok(if can_store_cwd_origin(app) { from } else { None })
+pub(super) fn submitted_from(headers: &HeaderMap) -> Result<Option<Box<SubmittedFrom>>, ApiError> {
+    json_header(headers, SUBMITTED_FROM_HEADER, "SubmittedFrom")
 }
 
 /// A retry without input files runs the code that its directory has today. Only a client in that directory knows the commit.

@@ -149,7 +149,7 @@ pub(crate) async fn retry(
     let key = key_of(&headers)?;
     let works = Works::new(&app);
     let mut draft = retry_draft(&app, &works, prefix, |_| key).await?;
-    renew_commit(&mut draft.spec, submitted_from(&app, &headers)?.as_deref());
+    renew_commit(&mut draft.spec, submitted_from(&headers)?.as_deref());
     Box::pin(super::resuming::refuse_changed_state(&app, &works, &draft)).await?;
     drop_ended(&works, &mut draft.spec, &BTreeSet::new()).await?;
     let mut turns = RetryTurns::new(&app);

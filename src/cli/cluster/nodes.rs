@@ -11,7 +11,6 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork_model::features::{KEEPS_LONG_LOGS, LOG_COPIES_LEVEL};
 use flockwork_model::member::Status;
 use flockwork_model::time::duration;
 use flockwork_views::{DrainView, GpuView, NodeView, NodesView};
@@ -273,7 +272,6 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
         OutputForm::Table | OutputForm::Wide => {
             let report = itself.impact(node.id).await;
             let unstored = report.ok().and_then(|report| unstored_files(&report));
-            let unstored = unstored.or((node.feature_level < LOG_COPIES_LEVEL).then(|| KEEPS_LONG_LOGS.to_owned()));
             let data = unstored.map_or("and other nodes have its data".to_owned(), |files| format!("but {files}"));
             session.printer.message(&format!("{name} has drained: no job runs there, {data}"))?;
         }

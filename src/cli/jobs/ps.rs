@@ -356,7 +356,7 @@ async fn add_retries(client: &Client, layout: RowLayout, jobs: Vec<(usize, Short
         return;
     }
     let ids = Vec::from_iter(jobs.iter().map(|(_, job)| job.id));
-    // Without an answer, as from a node of 0.8.0, each row shows its own run.
+    // Without an answer, each row shows its own run.
     let Ok(views) = client.retries(&ids).await else { return };
     for (position, job) in jobs {
         if let (Some(view), Some(entry)) = (views.get(&job.id.to_string()), entries.get_mut(position)) {

@@ -130,10 +130,10 @@ async fn code_versions(client: &Client, arrays: &[JobView], tasks: &[Task]) -> R
         let rows = client.rows(array.id).await?.rows;
         by_source.extend(rows.into_iter().filter_map(|row| Some((row.source, row.code?))));
     }
-    // A run that has just been replaced counts as a version of its own. Nodes of 0.8.0 name no versions at all.
+    // A run that has just been replaced counts as a version of its own.
     let versions: Vec<ObjectId> =
         tasks.iter().map(|task| *by_source.get(&task.source).unwrap_or(&task.source)).collect();
-    Ok(if !by_source.is_empty() && BTreeSet::from_iter(&versions).len() > 1 { versions } else { Vec::new() })
+    Ok(if BTreeSet::from_iter(&versions).len() > 1 { versions } else { Vec::new() })
 }
 
 /// Returns the number of each task of an array, with the job that has its row.

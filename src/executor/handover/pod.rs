@@ -36,7 +36,6 @@ use flockwork_model::id::AttemptKey;
 use flockwork_model::id::Fence;
 use flockwork_model::job::Submission;
 use flockwork_model::notes::Note;
-use flockwork_model::old_notes::read_remark;
 use flockwork_model::pod::PodStart;
 use flockwork_model::wire::Stream;
 
@@ -69,11 +68,6 @@ pub(super) struct CarriedPod {
     out_of_memory: Option<String>,
     #[serde(default)]
     notes: Vec<Note>,
-    /// Version 0.8.0 hands its notes over in these two texts.
-    #[serde(default, skip_serializing)]
-    remark: Option<String>,
-    #[serde(default, skip_serializing)]
-    input_note: Option<String>,
     displaced: Option<String>,
     lost_checkpoint: Option<String>,
     #[serde(default)]
@@ -168,8 +162,6 @@ impl CarriedPod {
             memory_kills: memory_kills.get().copied(),
             out_of_memory: out_of_memory.get().cloned(),
             notes: notes.lock().clone(),
-            remark: None,
-            input_note: None,
             displaced: displaced.get().cloned(),
             lost_checkpoint: lost_checkpoint.get().cloned(),
         })
@@ -202,13 +194,10 @@ impl CarriedPod {
         };
         let (mut pod, spec) = (core.new_pod(&start), &start.submission.spec);
         (pod.since, pod.continues, pod.swept) = (self.since, self.continues, self.is_swept.into());
-        let mut notes = self.notes;
-        notes.extend(read_remark(&self.remark.unwrap_or_default(), true));
-        notes.extend(read_remark(&self.input_note.unwrap_or_default(), false));
         pod.facts = PodFacts {
             memory_kills: once(self.memory_kills),
             out_of_memory: once(self.out_of_memory),
-            notes: notes.into(),
+            notes: self.notes.into(),
             cwd: self.surroundings.cwd.clone().into(),
             displaced: once(self.displaced),
             lost_checkpoint: once(self.lost_checkpoint),

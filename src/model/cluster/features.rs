@@ -14,19 +14,10 @@ use crate::spec::Spec;
 pub const FEATURE_LEVEL: u16 = 9;
 
 /// The lowest feature level of a member: that of [`MIN_VERSION`].
-pub const MIN_FEATURE_LEVEL: u16 = 7;
-
-/// The lowest feature level of nodes that know the message `FreedFiles`.
-pub const FREED_FILES_LEVEL: u16 = 8;
-
-/// The lowest feature level of nodes that hand off their long logs, and take those of others.
-pub const LOG_COPIES_LEVEL: u16 = 8;
-
-/// Says what the removal of a node below [`LOG_COPIES_LEVEL`] costs.
-pub const KEEPS_LONG_LOGS: &str = "its version hands off no long logs: run `flockwork upgrade` before you remove it";
+pub const MIN_FEATURE_LEVEL: u16 = 8;
 
 /// The oldest release with which this program works.
-pub const MIN_VERSION: &str = "0.8.0";
+pub const MIN_VERSION: &str = "0.9.0";
 
 /// Whether `version` is before [`MIN_VERSION`]. A text that is no version is not.
 pub fn is_too_old(version: &str) -> bool {
@@ -93,7 +84,7 @@ mod tests {
 
     /// A view of the node n1.
     fn view(feature_level: u16, state: MemberState) -> ClusterView {
-        let info = NodeInfo { version: "0.8.3".to_owned(), feature_level, ..NodeInfo::sample(1) };
+        let info = NodeInfo { version: "0.9.3".to_owned(), feature_level, ..NodeInfo::sample(1) };
         [(info.node, Member { info, state, since: Moment::START })].into()
     }
 
@@ -101,7 +92,7 @@ mod tests {
     fn new_feature_is_refused_with_the_name_of_a_live_old_member() {
         let check = |level, state| require_level(&view(level, state), FEATURE_LEVEL, "robots");
         let refusal = check(MIN_FEATURE_LEVEL, MemberState::Suspect).unwrap_err();
-        assert_eq!(refusal.message, "node n1 runs 0.8.3, which does not support robots");
+        assert_eq!(refusal.message, "node n1 runs 0.9.3, which does not support robots");
         assert_eq!(check(MIN_FEATURE_LEVEL, MemberState::Down), Ok(()));
         assert_eq!(check(FEATURE_LEVEL, MemberState::Alive), Ok(()));
     }
@@ -115,7 +106,7 @@ mod tests {
 
     #[test]
     fn versions_are_compared_as_numbers() {
-        assert_eq!(["0.1.0", "0.7.12", "0.7.0-rc.1"].map(is_too_old), [true; 3]);
+        assert_eq!(["0.1.0", "0.8.12", "0.8.0-rc.1"].map(is_too_old), [true; 3]);
         assert_eq!([MIN_VERSION, env!("CARGO_PKG_VERSION"), "0.100.0", "1.0.0", "new"].map(is_too_old), [false; 5]);
     }
 }

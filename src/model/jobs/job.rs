@@ -52,7 +52,7 @@ use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::changes::{Changes, Update};
 pub use self::reuse::{CacheKey, EqualJob, Reuse};
-pub use self::services::{DROPPED_ATTEMPTS_LEVEL, KEPT_ATTEMPTS, STABLE_TIME};
+pub use self::services::{KEPT_ATTEMPTS, STABLE_TIME};
 pub use self::successes::ACCEPTED_SUCCESS_LEVEL;
 pub use super::state::{JobState, WaitingFor};
 pub use crate::version::Version;
@@ -230,7 +230,7 @@ pub struct Job {
     /// When a stored file expires, or a job at the earliest. The owners of the jobs that need it postpone this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<Timestamp>,
-    /// The sentences of `counted_notes`. Version 0.8.0 stores and shows only these.
+    /// The sentences of `counted_notes`. Records up to version 0.8.0 have only these.
     #[serde(rename = "notes", default, skip_serializing_if = "Option::is_none")]
     pub note_texts: Option<Revised<Vec<WordedNote>>>,
     /// For a directory: one pack for each of its [groups](crate::stored::fine_groups), if it was ever stored so.

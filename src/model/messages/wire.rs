@@ -383,7 +383,7 @@ pub enum Message {
         #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
         files: Vec<ObjectId>,
     },
-    /// Says that these files were freed, so their cached copies must go. Nodes know it from `FREED_FILES_LEVEL` on.
+    /// Says that these files were freed, so their cached copies must go.
     FreedFiles {
         #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
         files: Vec<ObjectId>,

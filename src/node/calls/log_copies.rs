@@ -15,7 +15,6 @@ use super::{Calls, log_out_of_reach};
 use flockwork_executor::LogOnDisk;
 use flockwork_io::log::warn;
 use flockwork_model::call::{ListLongLogs, ReadLogCopy};
-use flockwork_model::features::LOG_COPIES_LEVEL;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{Member, MemberState, NodeInfo};
 use flockwork_model::part_time::full_time_members;
@@ -39,7 +38,6 @@ impl Calls {
         let mut refusers = BTreeSet::new();
         loop {
             let mut takers = self.other_full_time_members(Member::takes_work);
-            takers.retain(|info| info.feature_level >= LOG_COPIES_LEVEL);
             // The random bits of the ids spread the logs over the nodes.
             let first = log.attempt.job.0.checked_rem(takers.len() as u128).unwrap_or(0);
             takers.rotate_left(first as usize);
@@ -75,12 +73,12 @@ impl Calls {
         others.filter(|member| is_wanted(member)).map(|member| member.info.clone()).collect()
     }
 
-    /// Returns some jobs that would lose output with this member. A member that is silent or too old names none.
+    /// Returns some jobs that would lose output with this member. A member that is silent names none.
     ///
     /// # Errors
     /// The member does not answer.
     pub async fn jobs_with_long_logs(&self, member: &Member) -> Result<BTreeSet<ObjectId>, RequestError> {
-        if member.state != MemberState::Alive || member.info.feature_level < LOG_COPIES_LEVEL {
+        if member.state != MemberState::Alive {
             return Ok(BTreeSet::new());
         }
         Ok(self.call_member(&member.info, ListLongLogs { node: member.info.node }).await?.into_iter().collect())
@@ -91,7 +89,7 @@ impl Calls {
         let snapshot = Arc::clone(&self.snapshots.borrow());
         let mut answers = FuturesUnordered::new();
         for member in full_time_members(&snapshot.view) {
-            if member.state == MemberState::Alive && member.info.feature_level >= LOG_COPIES_LEVEL {
+            if member.state == MemberState::Alive {
                 let node = member.info.node;
                 let probe = LogRequest { limit: 1, ..request };
                 answers.push(async move { self.read_log_copy(node, probe).await.map(|_| node) });

@@ -141,29 +141,6 @@ impl Calls {
         true
     }
 
-    /// Whether a live member has the path of `question`, but another directory there than its origin.
-    pub async fn any_has_other_directory(&self, question: LacksDirectory) -> bool {
-        let of_path = LacksDirectory { origin: None, ..question.clone() };
-        if self.server.lacks_directory(question.clone()).await && !self.server.lacks_directory(of_path.clone()).await {
-            return true;
-        }
-        let snapshot = Arc::clone(&self.snapshots.borrow());
-        let mut answers = FuturesUnordered::new();
-        for member in snapshot.view.values() {
-            if member.is_live() && member.info.node != self.me {
-                let lacks_origin = self.cannot_provide_directory(&member.info, &question);
-                let lacks_path = self.cannot_provide_directory(&member.info, &of_path);
-                answers.push(async move { lacks_origin.await && !lacks_path.await });
-            }
-        }
-        while let Some(has_other) = answers.next().await {
-            if has_other {
-                return true;
-            }
-        }
-        false
-    }
-
     /// Whether a member lacks a directory, or is down. Silence alone means neither, so this waits for one of them.
     async fn cannot_provide_directory(&self, info: &NodeInfo, question: &LacksDirectory) -> bool {
         let answer = async {

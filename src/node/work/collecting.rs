@@ -3,26 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use flockwork_model::features::require_level;
 use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
-use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::request::RequestError;
 use flockwork_model::work::Reach;
 
 use super::{MAX_JOBS_PER_CALL, WorkReader};
 use crate::handle::Handle;
 
-/// The feature level of the request for the mark.
-const LEVEL: u16 = 8;
-
 /// Marks `job`, and the ended arrays, flows and retries of its work that the same user has submitted.
 ///
 /// # Errors
-/// The work cannot be read, or a node is too old or refuses.
+/// The work cannot be read, or a node refuses.
 pub async fn collect(handle: &Handle, job: &Job) -> Result<(), RequestError> {
-    // A client would repeat its request after `Unavailable`.
-    require_level(&handle.snapshot().view, LEVEL, "marking results as collected")
-        .map_err(|error| RequestError::new(ErrorCode::Conflict, error.message))?;
     let submission = &job.submission;
     let has_links = submission.task_of.is_some() || submission.flow.is_some() || submission.retry_of.is_some();
     let mut jobs = BTreeSet::from([job.id]);

@@ -36,7 +36,7 @@ const STOP_HINT: &str = "for this change, drain the node, stop it, and start it 
 struct Facts {
     format: u32,
     schema: usize,
-    /// Releases before 0.9.0 state none, so the next binary asks the program of its parent.
+    /// Releases before 0.9.0 state none.
     version: Option<String>,
     /// The settings that must stay.
     fixed: BTreeMap<String, Value>,
@@ -45,10 +45,9 @@ struct Facts {
 /// Judges the facts of a running node, as its next binary.
 pub(crate) fn answer(printer: Printer, plan: &NodePlan, facts: &str) -> Outcome {
     let facts: Facts = serde_json::from_str(facts)?;
-    if let Some(version) = facts.version.or_else(version_of_parent)
-        && is_too_old(&version)
-    {
-        return Err(Failure::usage(explain_too_old("this node", &version)));
+    if facts.version.as_deref().is_none_or(is_too_old) {
+        let version = facts.version.as_deref().unwrap_or("a release before 0.9.0");
+        return Err(Failure::usage(explain_too_old("this node", version)));
     }
     if (facts.format, facts.schema) != (FORMAT, SCHEMA) {
         let message = format!("version {} cannot take over from the running one", env!("CARGO_PKG_VERSION"));
@@ -69,14 +68,6 @@ pub(crate) fn answer(printer: Printer, plan: &NodePlan, facts: &str) -> Outcome 
     }
     printer.line(CONSENT)?;
     Ok(exit::SUCCESS)
-}
-
-/// Asks the binary of the node that has started this check. The link in `/proc` also leads to a file that was replaced.
-fn version_of_parent() -> Option<String> {
-    let program = format!("/proc/{}/exe", std::os::unix::process::parent_id());
-    let output = std::process::Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
-    let text = String::from_utf8(output.stdout).ok()?;
-    text.strip_prefix("flockwork ")?.split_whitespace().next().map(str::to_owned)
 }
 
 /// Runs the check of `program`.

@@ -12,7 +12,6 @@ use crate::eventually;
 use crate::faults::two_successes::{self, CutFlow};
 use crate::files::Desk;
 use crate::files::space::wait_for_pieces;
-use crate::skip::skip;
 
 const NEW: usize = 0;
 const OLD: usize = 1;
@@ -178,60 +177,4 @@ async fn records_with_the_newest_fields_have_the_same_versions_on_both_nodes() {
     }
     // The digests also cover the records of tasks and files.
     cluster.converge().await;
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn new_option_is_refused_with_the_name_of_the_old_node() {
-    let mut cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
-    let submit = ["submit", "--restart", "--", "sleep", "600"];
-    for via in [NEW, OLD] {
-        let refused = cluster.flockwork(&[via], &submit).await;
-        let names_node = refused.err.contains(&format!("node-{OLD} runs {PREVIOUS}"));
-        assert!(refused.code != Some(0) && names_node && refused.err.contains("restart"), "{refused:?}");
-    }
-    assert!(cluster.list(NEW, 10, "").await.is_empty());
-
-    cluster.leave(OLD).await;
-    cluster.use_program(OLD, None);
-    cluster.restart(&[OLD]).await;
-    cluster.agree().await;
-    let id = cluster.flockwork(&[OLD], &submit).await.success();
-    cluster.runs_on(NEW, id.trim()).await;
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn impact_and_drain_say_that_the_previous_release_keeps_its_long_logs() {
-    let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
-    for command in ["impact", "drain"] {
-        let said = shell(&cluster, NEW, &format!("flockwork {command} node-{OLD} 2>&1")).await;
-        assert!(said.contains("hands off no long logs"), "{said}");
-    }
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn old_clone_is_refused_beside_the_previous_release_and_a_shared_directory_is_not() {
-    let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
-    assert_eq!(shell(&cluster, NEW, "echo 'echo fit' >fit.sh; flockwork run -- sh fit.sh").await, "fit");
-    if Desk::at(&cluster).shell("unshare -m mount -t tmpfs own .").await.code != Some(0) {
-        return skip("this user cannot mount a file system");
-    }
-    let script = "mkdir clone; echo 'echo old' >clone/fit.sh
-        unshare -m sh -c 'mount -t tmpfs own clone; cd clone; touch fit.sh; flockwork run -- sh fit.sh 2>&1 || :'";
-    let said = shell(&cluster, NEW, script).await;
-    assert!(said.contains("another directory than yours") && said.contains("--sync"), "{said}");
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn no_environment_travels_beside_the_previous_release() {
-    let cluster = mixed_cluster(program_of(PREVIOUS), "").await;
-    let script = "mkdir -p env/bin; touch env/pyvenv.cfg; cp /bin/echo env/bin/echo; PATH=$PWD/env/bin:$PATH
-        flockwork run --sync -- echo ran 2>&1";
-    for via in [NEW, OLD] {
-        let said = shell(&cluster, via, script).await;
-        assert!(said.contains("the job uses the software of the nodes") && said.ends_with("ran"), "{said}");
-    }
 }

@@ -9,18 +9,18 @@ use super::upgrades::{PREVIOUS, installed_copy, program_of, versions};
 use crate::cluster::Cluster;
 use crate::program::{CommandResult, Running, program_at};
 
-const TOO_OLD: &str = "0.7.0";
+const TOO_OLD: &str = "0.8.0";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-fn refusal() -> String {
-    format!("runs {TOO_OLD}, and {VERSION} works only with {PREVIOUS} or later")
+fn refusal(version: &str) -> String {
+    format!("runs {version}, and {VERSION} works only with {PREVIOUS} or later")
 }
 
 #[track_caller]
-fn assert_refused(result: &CommandResult) {
+fn assert_refused(version: &str, result: &CommandResult) {
     // A long message is wrapped.
     let message = Vec::from_iter(result.err.split_whitespace()).join(" ");
-    assert!(result.code != Some(0) && message.contains(&refusal()), "{result:?}");
+    assert!(result.code != Some(0) && message.contains(&refusal(version)), "{result:?}");
 }
 
 /// Runs a command of an earlier release with the first node.
@@ -41,10 +41,11 @@ async fn upgrade_is_refused_until_the_previous_release_has_made_its_own() {
     let id = cluster.submit(0, json!({"command": ["sh", "-c", script, go]})).await;
     cluster.runs_on(0, &id).await;
 
-    assert_refused(&cluster.flockwork(&[0], &["upgrade"]).await);
+    assert_refused(TOO_OLD, &cluster.flockwork(&[0], &["upgrade"]).await);
     // The old command knows no refusal, so the new binary refuses in its check.
     let with_new_binary = ["upgrade", "--binary", env!("CARGO_BIN_EXE_flockwork")];
-    assert_refused(&command_of(TOO_OLD, &cluster, dir.path(), &with_new_binary).await);
+    let checked = command_of(TOO_OLD, &cluster, dir.path(), &with_new_binary).await;
+    assert_refused("a release before 0.9.0", &checked);
     assert_eq!(versions(&cluster).await, [TOO_OLD]);
 
     command_of(PREVIOUS, &cluster, dir.path(), &["upgrade"]).await.success();
@@ -53,7 +54,7 @@ async fn upgrade_is_refused_until_the_previous_release_has_made_its_own() {
     std::fs::write(&go, "").unwrap();
     let job = cluster.ended(0, &id).await;
     assert!(job["state"] == "succeeded" && job["attempts"].as_array().unwrap().len() == 1, "{job}");
-    assert_refused(&command_of(TOO_OLD, &cluster, dir.path(), &["ps"]).await);
+    assert_refused(TOO_OLD, &command_of(TOO_OLD, &cluster, dir.path(), &["ps"]).await);
 }
 
 #[tokio::test]
@@ -66,7 +67,7 @@ async fn node_refuses_to_serve_beside_an_old_one_until_all_have_stopped() {
 
     cluster.leave(1).await;
     cluster.use_program(1, None);
-    cluster.start_refused_by_members(1, &format!("node node-0 {}", refusal())).await;
+    cluster.start_refused_by_members(1, &format!("node node-0 {}", refusal(TOO_OLD))).await;
 
     cluster.kill(1).await;
     cluster.leave(0).await;

@@ -17,7 +17,7 @@ use crate::files::Desk;
 use crate::program::{CommandResult, Running, program_at};
 
 /// The only release whose nodes work with those of this version.
-pub const PREVIOUS: &str = "0.8.0";
+pub const PREVIOUS: &str = "0.9.0";
 
 const SECRET: &str = "set before the upgrade";
 

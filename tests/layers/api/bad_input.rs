@@ -199,14 +199,14 @@ async fn only_a_request_that_the_node_does_not_know_has_the_cause_unsupported() 
 }
 
 #[tokio::test]
-async fn command_before_0_8_0_is_refused_and_other_clients_are_not() {
+async fn command_before_0_9_0_is_refused_and_other_clients_are_not() {
     let world = world().await;
     let list = |agent: &str| world.client.get(world.url("/v1/jobs")).header("user-agent", agent);
-    for version in ["0.1.0", "0.7.0"] {
+    for version in ["0.1.0", "0.8.0"] {
         let message = refused(list(&format!("flockwork/{version}")), 409, "conflict", None).await;
-        assert!(message.contains(version) && message.ends_with("works only with 0.8.0 or later"), "{message}");
+        assert!(message.contains(version) && message.ends_with("works only with 0.9.0 or later"), "{message}");
     }
-    for agent in ["flockwork/0.8.0", "flockwork/0.10.0", "flockwork/1.0.0", "flockwork/dev", "flockrun", "curl/0.1.0"] {
+    for agent in ["flockwork/0.9.0", "flockwork/0.10.0", "flockwork/1.0.0", "flockwork/dev", "flockrun", "curl/0.1.0"] {
         assert_eq!(send(list(agent)).await.0, 200, "{agent}");
     }
 }

@@ -1,14 +1,14 @@
 //! Tests what a command says to nodes of earlier releases.
 
-use flockwork_model::features::FEATURE_LEVEL;
+use flockwork_model::features::{FEATURE_LEVEL, MIN_FEATURE_LEVEL};
 use serde_json::{Value, json};
 
 use super::{FakeNode, Home, JOB, json_reply, refusal};
 
 const WAY_FORWARD: &str = concat!(
-    "node b runs 0.7.0, and ",
+    "node b runs 0.8.0, and ",
     env!("CARGO_PKG_VERSION"),
-    " works only with 0.8.0 or later. Run `flockwork upgrade`"
+    " works only with 0.9.0 or later. Run `flockwork upgrade`"
 );
 
 fn member(name: &str, state: &str, level: u16) -> Value {
@@ -35,10 +35,10 @@ fn refusing(level: u16, status: u16, message: &'static str) -> FakeNode {
 #[test]
 fn unknown_route_or_field_is_explained_by_the_version_of_the_node() {
     for (status, message) in [(404, "the path /v1/top does not exist"), (422, "new: unknown field `new`")] {
-        let (code, error) = run(&refusing(6, status, message), &["top"]);
+        let (code, error) = run(&refusing(MIN_FEATURE_LEVEL - 1, status, message), &["top"]);
         assert!(code == Some(4) && error.contains(WAY_FORWARD), "{error}");
-        let (code, error) = run(&refusing(7, status, message), &["top"]);
-        let expected = format!("node b runs 0.8.0, which is older than this command: {message}");
+        let (code, error) = run(&refusing(MIN_FEATURE_LEVEL, status, message), &["top"]);
+        let expected = format!("node b runs 0.9.0, which is older than this command: {message}");
         assert!(code == Some(4) && error.contains(&expected) && error.contains("upgrade it first"), "{error}");
         let (_, error) = run(&refusing(FEATURE_LEVEL, status, message), &["top"]);
         assert!(error.starts_with(&format!("error: {message}")), "{error}");
@@ -47,7 +47,7 @@ fn unknown_route_or_field_is_explained_by_the_version_of_the_node() {
 
 #[test]
 fn other_errors_of_an_older_node_cost_no_further_request() {
-    let node = refusing(7, 404, "no job has the id 3f2a");
+    let node = refusing(MIN_FEATURE_LEVEL, 404, "no job has the id 3f2a");
     let (code, error) = run(&node, &["job", JOB]);
     assert!(code == Some(3) && error.starts_with("error: no job has the id"), "{error}");
     assert_eq!(node.asked(), [format!("GET /v1/jobs/{JOB}")]);
@@ -59,7 +59,7 @@ fn upgrade_is_refused_before_the_upload_unless_the_old_member_has_left() {
     std::fs::write(&binary, "binary").unwrap();
     for (state, is_refused) in [("alive", true), ("down", true), ("left", false)] {
         let node = FakeNode::new(move |line, _, _| match line {
-            "GET /v1/nodes" => json_reply(200, &json!({"nodes": [member("a", "alive", 7), member("b", state, 6)]})),
+            "GET /v1/nodes" => json_reply(200, &json!({"nodes": [member("a", "alive", 8), member("b", state, 7)]})),
             _ => refusal(507, "the disk is full"),
         });
         let (code, error) = run(&node, &["upgrade", "a", "--binary", binary.path().to_str().unwrap()]);

@@ -26,7 +26,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use flockwork_model::id::ObjectId;
 use flockwork_model::resources::Gpus;
-use flockwork_model::spec::software::{EDITS_DIR, MANIFEST_FILE, NETRC_SECRET, SOFTWARE_LEVEL, TOOLS_DIR};
+use flockwork_model::spec::software::{EDITS_DIR, MANIFEST_FILE, NETRC_SECRET, TOOLS_DIR};
 use flockwork_model::spec::{Driver, Software, Spec};
 use flockwork_views::NodeView;
 use serde_json::{Value, json};
@@ -154,12 +154,6 @@ impl SoftwareSender {
         Ok(())
     }
 
-    /// Returns the name and version of a live node that knows no `software`.
-    fn old_node(&self) -> Option<String> {
-        let old = self.nodes.iter().flatten().find(|node| node.feature_level < SOFTWARE_LEVEL)?;
-        Some(format!("{} runs {}", old.name, old.version))
-    }
-
     async fn send(
         &mut self,
         needs: &Needs,
@@ -171,14 +165,6 @@ impl SoftwareSender {
         }
         if let (Some(client), None) = (&self.client, &self.nodes) {
             self.nodes = Some(client.nodes().await?.nodes.into_iter().filter(NodeView::is_live).collect());
-            if let Some(old) = self.old_node() {
-                note(&format!(
-                    "node {old}, so the job uses the software of the nodes; after `flockwork upgrade`, yours travels"
-                ));
-            }
-        }
-        if self.old_node().is_some() {
-            return Ok(None);
         }
         let mut plan = Plan::new(&self.shell, needs, job)?;
         if !plan.has_environment() && needs.tools.is_empty() {
@@ -290,7 +276,6 @@ pub(crate) async fn client_software(session: &Session, args: &ClientSoftwareArgs
     let reason = match &sent {
         Some(_) => None,
         None if sender.is_off => Some("node_software"),
-        None if sender.old_node().is_some() => Some("old_node"),
         None => Some("no_environment"),
     };
     let secrets = Vec::from_iter(sent.as_ref().filter(|sent| sent.needs_netrc).map(|_| NETRC_SECRET));

@@ -549,7 +549,6 @@ impl Saver<'_> {
         if let Some(loss) = earlier_dirs::find_loss(pod).await {
             return Err(NotStored::lasting(loss));
         }
-        // A node of version 0.8.0 restores only the path, so it needs this directory for as long as the job.
         let save = pod.session.saves.next_files(key.claim);
         let store = self.core.files.get().and_then(|store| store.for_purpose(Purpose::Save(save), Arc::default()));
         let store = store.unwrap_or_else(|| Arc::clone(&of_path));
@@ -574,7 +573,7 @@ impl Saver<'_> {
             if let (Some(dir), Driver::Process) = (pod.work_dir_path(), pod.spec().driver) {
                 let list = with_rights_of(None, move || Ok(earlier_dirs::list_with(dir))).await;
                 let list = store.store(Box::new(io::Cursor::new(list.map_err(NotStored::lasting)?))).await?;
-                // A save has no result, and version 0.8.0 refuses a directory with a reserved name that it does not know.
+                // A save has no result, and the previous release refuses a reserved name that it does not know.
                 all.contents.tree.add_file(RESULT_FILE.to_owned(), list, USUAL_MODE);
             }
             if all.contents.tree.entries() == 0 && moment.kept.deleted.is_empty() {

@@ -15,9 +15,6 @@ pub const STABLE_TIME: Duration = Duration::from_mins(10);
 /// The number of attempts that a job with `restart` keeps, with their logs and files.
 pub const KEPT_ATTEMPTS: u32 = 100;
 
-/// The lowest feature level of nodes that drop old attempts in a merge.
-pub const DROPPED_ATTEMPTS_LEVEL: u16 = 8;
-
 impl Job {
     /// The attempts that say how the job fares now: of a service its present series, and of any other job all.
     pub fn recent_attempts(&self) -> impl Iterator<Item = &Attempt> {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Spec;
 
-/// A client sends a [`CwdOrigin`] in this header, as JSON. So it never enters a key, and an older node ignores it.
+/// A client sends a [`CwdOrigin`] in this header, as JSON. So it never enters a key.
 pub const CWD_ORIGIN_HEADER: &str = "Flockwork-Cwd-Origin";
 
 /// The current directory of the client that has submitted a job.

@@ -1,7 +1,7 @@
 //! Classifies each field of a [`Spec`] for the features that treat fields differently.
 //!
 //! - A new field does not compile until it has a row in the table.
-//! - A row ends with its feature level, as in `, since 8`, if nodes of the previous release do not know the field.
+//! - A row ends with its feature level, as in `, since 9`, if nodes of the previous release do not know the field.
 //! - A field is *set* if it differs from its default. Rules about single values stay with their features.
 
 use std::sync::LazyLock;
@@ -103,7 +103,7 @@ classify! {
     cpus               NO       YES      NO       YES      YES      YES      YES;
     cwd                YES      YES      YES      YES      YES      YES      YES;
     cwd_optional       YES      YES      NO       YES      YES      YES      YES;
-    cwd_origin         NO       YES      NO       YES      YES      YES      YES, since 8;
+    cwd_origin         NO       YES      NO       YES      YES      YES      YES;
     data               YES      YES      NO       YES      YES      YES      YES;
     delay              NO       NO       NO       YES      YES      YES      YES;
     driver             YES      YES      NO       YES      YES      NO       NO;
@@ -151,13 +151,13 @@ classify! {
     secrets            YES      YES      YES      YES      YES      YES      YES;
     serve              YES      YES      NO       YES      NO       YES      NO;
     slots              NO       YES      NO       YES      YES      YES      YES;
-    software           YES      YES      NO       YES      NO       NO       YES, since 8;
+    software           YES      YES      NO       YES      NO       NO       YES;
     source_groups      YES      YES      NO       YES      NO       NO       YES;
     stdin              YES      NO       NO       YES      YES      NO       YES;
     steps              YES      YES      NO       YES      YES      YES      YES;
     stop_grace         NO       YES      NO       YES      YES      YES      YES;
     submitted_by       YES      YES      NO       YES      YES      YES      YES;
-    submitted_from     NO       NO       NO       YES      YES      YES      YES, since 8;
+    submitted_from     NO       NO       NO       YES      YES      YES      YES;
     submitter_env      YES      YES      YES      YES      YES      YES      YES;
     submitter_jobs     NO       NO       NO       YES      YES      YES      YES;
     submitter_os_user  NO       NO       NO       YES      YES      YES      YES;

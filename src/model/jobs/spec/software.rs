@@ -30,9 +30,6 @@ pub const EDITS_DIR: &str = "edits";
 /// If a job has the secret of this name, its value is the text of a `.netrc` file, which the build and the job get as `NETRC`.
 pub const NETRC_SECRET: &str = "INDEX_NETRC";
 
-/// The feature level of the field `software`. A client leaves the field out while a live node has a lower one.
-pub const SOFTWARE_LEVEL: u16 = 8;
-
 /// The tools and the environment that travel with a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Software {
@@ -243,7 +240,6 @@ mod tests {
         assert_eq!(spec(json!({"require": {"arch": "x86_64"}})).validate(), Ok(()));
         assert_eq!(spec(json!({"require": {"arch": "aarch64"}})).validate().unwrap_err().field, "require");
         assert_eq!(spec(json!({"driver": "container", "image": "debian"})).validate().unwrap_err().field, "software");
-        assert_eq!(crate::features::required_level(&spec(json!({}))), SOFTWARE_LEVEL);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Spec;
 
-/// A client sends a [`SubmittedFrom`] in this header, as JSON. So it never enters a key, and an older node ignores it.
+/// A client sends a [`SubmittedFrom`] in this header, as JSON. So it never enters a key.
 pub const SUBMITTED_FROM_HEADER: &str = "Flockwork-Submitted-From";
 
 /// The directory of a submit, and the state of its Git repository at that time.

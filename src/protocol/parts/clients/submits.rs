@@ -21,10 +21,6 @@ use crate::parts::replica::receipts::{CopyWaiter, WrittenRecord};
 use crate::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
 use crate::records::Held;
 
-/// A node of 0.8.0 sends `Keep`, `Remove`, `StoreFile` and `UseFile` as a submit with one of these fields, until it has the
-/// gossip of the receiver. Such a submit must create no record.
-const MARKS_OF_OTHER_REQUESTS: [&str; 3] = ["only_keeps", "only_removes", "file_request"];
-
 /// People with the role `submit` may ask for this `ttl`, also if the retention time of the nodes is shorter.
 const ALWAYS_ALLOWED_TTL: Duration = Duration::from_secs(24 * 3_600);
 
@@ -84,10 +80,6 @@ impl Clients {
         let JobToCreate { id, submission, blob, imported } = job;
         let partition = base.replica.records().partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
-        if submission.unknown.names().any(|name| MARKS_OF_OTHER_REQUESTS.contains(&name)) {
-            let message = "the sender does not know the version of this node yet";
-            return refused(RequestError::new(ErrorCode::Unavailable, message).with_hint("try again"));
-        }
         let is_last_replica =
             || base.cluster.ring().active_replicas(partition).iter().all(|node| *node == base.cluster.id());
         let takes = match base.cluster.status() {

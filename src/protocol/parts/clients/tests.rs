@@ -6,7 +6,6 @@ use flockwork_model::job::JobState;
 use flockwork_model::request::{
     ErrorCode, JobToCreate, Receipt, Request, RequestError, Response, SubmitOutcome, Submitted,
 };
-use flockwork_model::unknown::UnknownFields;
 
 use super::{Caller, Clients};
 use crate::client_requests::{RequestId, Requester};
@@ -73,20 +72,6 @@ fn a_repeated_submit_does_not_wait_for_later_changes_of_its_job() {
     ask(&mut clients, &mut base, Request::Cancel { job: ObjectId(99).into(), reason: String::new() });
     ask(&mut clients, &mut base, submit);
     assert!(base.replica.replication().is_complete(ObjectId(99)));
-}
-
-#[test]
-fn a_submit_that_stands_for_another_request_creates_no_job() {
-    let (mut clients, mut base, id) = (Clients::new(ME), base_with(&[]), ObjectId(99));
-    for mark in ["only_keeps", "only_removes", "file_request"] {
-        let mut submission = Arc::clone(&record(&base).submission);
-        Arc::make_mut(&mut submission).unknown = UnknownFields::one(mark, &true).unwrap();
-        let jobs = vec![JobToCreate { id, submission, blob: None, imported: None }];
-        let answers = ask(&mut clients, &mut base, Request::Submit { jobs, accept_without_ownership: true });
-        let [Response::Submitted(outcomes)] = &answers[..] else { panic!("{answers:?}") };
-        assert!(matches!(&outcomes[..], [SubmitOutcome::Refused(error)] if error.code == ErrorCode::Unavailable));
-        assert!(base.replica.records().get(id).is_none());
-    }
 }
 
 /// Opens a submit that may wait for a minute, and answers each call after 2 s with the next number of copies, of `wanted`.

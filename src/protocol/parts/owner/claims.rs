@@ -3,9 +3,8 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use flockwork_model::features::all_have_level;
 use flockwork_model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
-use flockwork_model::job::{DROPPED_ATTEMPTS_LEVEL, Job, KEPT_ATTEMPTS};
+use flockwork_model::job::{Job, KEPT_ATTEMPTS};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::node_of_alias;
 use flockwork_model::round::Rank;
@@ -154,10 +153,7 @@ pub(super) fn write_claim(
 
 /// Returns how many attempts the record of a job with `restart` keeps.
 fn attempts_to_keep(base: &Base) -> u32 {
-    if !all_have_level(base.cluster.view(), DROPPED_ATTEMPTS_LEVEL) {
-        // An older node would not drop them, so the copies would never become equal.
-        u32::MAX
-    } else if base.cluster.absences().has_majority() {
+    if base.cluster.absences().has_majority() {
         KEPT_ATTEMPTS
     } else {
         // An early attempt may still run well on the other side of a network partition, and ends if it is dropped.

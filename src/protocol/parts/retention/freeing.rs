@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork_model::features::FREED_FILES_LEVEL;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
@@ -159,11 +158,7 @@ pub(super) fn release_files_of_expired(base: &mut Base, expired: &[ObjectId]) {
 
 fn announce_freed(base: &mut Base, freed: &[ObjectId]) {
     for files in freed.chunks(MAX_KEPT_FILES) {
-        let members = base.cluster.view().values();
-        let receivers = members.filter(|member| member.is_live() && member.info.feature_level >= FREED_FILES_LEVEL);
-        for node in receivers.map(|member| member.info.node).collect::<Vec<_>>() {
-            base.tell(node, Message::FreedFiles { files: files.to_vec() });
-        }
+        base.tell_all(&Message::FreedFiles { files: files.to_vec() });
     }
 }
 

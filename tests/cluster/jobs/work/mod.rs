@@ -29,10 +29,7 @@ const PARALLEL_SEQUENCES: usize = 8;
 
 /// A rule that the previous release breaks. Nothing else excuses a different response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Correction {
-    /// `retry ID --resume` does not take the checkpoint of a newer retry.
-    OwnCheckpoint,
-}
+pub enum Correction {}
 
 /// The lines of a response, or `None` for a refusal.
 type Response = Option<Vec<String>>;

@@ -334,7 +334,7 @@ async fn list_tasks(
             ControlFlow::Continue(())
         };
         let missing = client.tasks(array.id).since(since).read_pages(&mut take).await?;
-        // A node of the previous release does not name them, and its ended tasks would then seem to wait.
+        // A node names them only for an array. Without them, the ended tasks would seem to wait.
         if uncreated.is_some() {
             note_missing_jobs(&missing);
             return Ok((tasks, uncreated));

@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use self::model::Model;
-use super::{Correction, Exchange, Response, Subject, System, Terminal};
+use super::{Exchange, Response, Subject, System, Terminal};
 
 /// Each array has the tasks 1 to this number. A single job has the row 0.
 const TASKS: u32 = 3;
@@ -95,7 +95,7 @@ impl Subject for Sweeps {
                     script.push(Exchange {
                         command: (command, job),
                         expected: model.run(command, job),
-                        correction: model.correction.take(),
+                        correction: None,
                     });
                 }
             }

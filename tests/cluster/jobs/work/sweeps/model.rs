@@ -1,6 +1,6 @@
 //! The reference model of jobs and their retries. It shares no code with the product.
 
-use super::{Command, Correction, Response, TASKS};
+use super::{Command, Response, TASKS};
 
 #[derive(Clone, Copy)]
 struct Job {
@@ -24,8 +24,6 @@ struct Run {
 pub struct Model {
     jobs: Vec<Job>,
     runs: Vec<Run>,
-    /// The corrected rule that has decided the last response.
-    pub correction: Option<Correction>,
 }
 
 impl Model {
@@ -113,7 +111,6 @@ impl Model {
             // An array takes the checkpoint of a task that was retried alone.
             let is_overtaken = saver.is_some_and(|run| run.job > old && (!is_array || self.jobs[run.job].is_array));
             if is_overtaken && (from != own.checkpoint || self.is_removed(&own)) {
-                self.correction = Some(Correction::OwnCheckpoint);
                 return None;
             }
             runs.push(Run { job, row, state: "open", from, checkpoint: from });
