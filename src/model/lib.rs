@@ -33,5 +33,5 @@ pub use self::jobs::{
 };
 pub use self::jobs::{end_cause, file_layers, notes, old_reasons, output_order, packed, saved_work, time_spent, work};
 pub use self::jobs::{headline, merge_trace, old_notes, placement_notes};
-pub use self::messages::{call, phrases, sequence_numbers, tunnel};
+pub use self::messages::{call, sequence_numbers, tunnel};
 pub use self::messages::{request, wire};

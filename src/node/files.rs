@@ -32,7 +32,6 @@ use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
-use flockwork_model::phrases::{FREED, NO_STORED_FILE};
 use flockwork_model::request::{ErrorCause, ErrorCode, JobSnapshot, Receipt, Request, RequestError, Response};
 use flockwork_model::stored::{Contents, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
 use flockwork_model::time::Timestamp;
@@ -266,13 +265,9 @@ impl ClusterFiles {
     /// Reads the record of a file that is not freed. The first of the nodes has answered.
     async fn record(&self, file: FileRef) -> Result<(Arc<Job>, Vec<NodeId>), RequestError> {
         match self.look_up(file.id).await {
-            Ok(found) if found.record.is_freed() => self.find_copy(file).await.map_err(|_| RequestError {
-                cause: Some(ErrorCause::FreedFile),
-                field: Some(FREED.into()),
-                ..RequestError::new(
-                    ErrorCode::NotFound,
-                    "the stored file was deleted, by `flockwork rm` or by a newer checkpoint",
-                )
+            Ok(found) if found.record.is_freed() => self.find_copy(file).await.map_err(|_| {
+                let message = "the stored file was deleted, by `flockwork rm` or by a newer checkpoint";
+                RequestError::new(ErrorCode::NotFound, message).with_cause(ErrorCause::FreedFile)
             }),
             Ok(found) if found.record.is_file() => {
                 let others = found.replicas.iter().map(|(node, _)| *node).filter(|node| *node != found.by);
@@ -545,7 +540,7 @@ fn unreadable(error: io::Error) -> RequestError {
 
 /// The error does not name the id of the file. Others can read it in the reason of a job, and could then read the file.
 fn no_such_file() -> RequestError {
-    RequestError::new(ErrorCode::NotFound, format!("{NO_STORED_FILE} with this id"))
+    RequestError::new(ErrorCode::NotFound, "there is no stored file with this id")
         .with_cause(ErrorCause::NoStoredFile)
         .with_hint("an upload expires after a day if no job uses it; `flockwork status` says whether copies are lost")
 }

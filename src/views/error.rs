@@ -23,7 +23,7 @@ pub struct ErrorView {
     #[schema(required, value_type = String, example = "invalid")]
     pub code: Cow<'static, str>,
     /// The cause, for the few errors that need a finer kind than `code`. Null for all others. Later versions may add values.
-    #[serde(default = "flockwork_model::phrases::unstated_cause")]
+    #[serde(default = "unstated_cause")]
     pub cause: Option<ErrorCause>,
     /// The error, in a sentence.
     pub message: String,
@@ -31,4 +31,9 @@ pub struct ErrorView {
     pub hint: Option<String>,
     /// Name of the wrong field, header or parameter. Null if the error is about none.
     pub field: Option<String>,
+}
+
+/// A node that is too old for this program sends no `cause`, not even null.
+const fn unstated_cause() -> Option<ErrorCause> {
+    Some(ErrorCause::Unknown)
 }

@@ -124,7 +124,10 @@ fn json_reply(status: u16, body: &Value) -> Response {
 }
 
 fn refusal(status: u16, message: &str) -> Response {
-    json_reply(status, &json!({"error": {"code": "x", "message": message, "hint": "try again", "field": null}}))
+    json_reply(
+        status,
+        &json!({"error": {"code": "x", "cause": null, "message": message, "hint": "try again", "field": null}}),
+    )
 }
 
 fn submitted() -> Response {

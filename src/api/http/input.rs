@@ -32,7 +32,6 @@ use crate::limits::spec_limits::SpecBudget;
 use crate::limits::turns::Work;
 use flockwork_model::encoding::read_json_spec;
 use flockwork_model::id::JobIdPrefix;
-use flockwork_model::phrases::unknown_parameter;
 use flockwork_model::request::ErrorCause;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 use flockwork_views::MAX_JOBS_PER_READ;
@@ -159,7 +158,7 @@ impl Query {
             [] => "this path has no query parameters".to_owned(),
             known => format!("this path has the query parameters {}", known.join(", ")),
         };
-        let message = format!("the query {} for this path", unknown_parameter(&unknown));
+        let message = format!("the query parameter `{unknown}` does not exist for this path");
         Err(ApiError::invalid(unknown, message).with_cause(ErrorCause::Unsupported).with_hint(hint))
     }
 

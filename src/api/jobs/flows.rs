@@ -18,7 +18,6 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::load::memory_warning;
 use flockwork_model::member::ClusterView;
-use flockwork_model::phrases::STEP_PREFIX;
 use flockwork_model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
 use flockwork_model::schedule::PLANNED_AT;
 use flockwork_model::shape::Shape;
@@ -45,7 +44,7 @@ pub(crate) fn warning(spec: &Spec, view: &ClusterView) -> Option<String> {
         misfit.or_else(|| memory_warning(&shape, view))
     } else {
         let (step, warning) = warned_step(spec, view)?;
-        Some(format!("{STEP_PREFIX}{}: {warning}", step.name))
+        Some(format!("step {}: {warning}", step.name))
     }
 }
 

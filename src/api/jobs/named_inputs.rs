@@ -11,7 +11,6 @@ use crate::app::App;
 use crate::http::errors::ApiError;
 use flockwork_model::array::has_placeholder;
 use flockwork_model::file::{FileRef, TOP, count_with_directories};
-use flockwork_model::phrases::NO_STORED_FILE;
 use flockwork_model::request::ErrorCause;
 use flockwork_model::request::ErrorCode;
 use flockwork_model::spec::Spec;
@@ -91,7 +90,7 @@ fn check_spec(spec: &Spec, found: &BTreeMap<FileRef, InputsByPath>) -> Result<()
     for (path, file) in &spec.files_in {
         match found.get(file).and_then(|inputs| inputs.get(path)) {
             Some(Input::Missing) => {
-                return Err(ApiError::invalid("files_in", format!("{NO_STORED_FILE} {} for `{path}`", file.id))
+                return Err(ApiError::invalid("files_in", format!("there is no stored file {} for `{path}`", file.id))
                     .with_cause(ErrorCause::NoStoredFile)
                     .with_hint("store it with POST /v1/files; a file that no job uses is kept for a day"));
             }

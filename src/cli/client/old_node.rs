@@ -25,7 +25,8 @@ impl Client {
             Ok(_) => None,
         };
         if let Some(refusal) = refusal
-            && refusal.cause == Some(ErrorCause::Unsupported)
+            // A node that is too old states no causes.
+            && matches!(refusal.cause, Some(ErrorCause::Unsupported | ErrorCause::Unknown))
             && let Some(node) = Box::pin(self.answering_node()).await
             && node.feature_level < FEATURE_LEVEL
         {

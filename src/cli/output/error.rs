@@ -7,7 +7,6 @@
 use std::{fmt, io};
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::phrases::cause_of;
 use flockwork_model::request::ErrorCause;
 use flockwork_views::ErrorView;
 
@@ -134,7 +133,6 @@ impl From<io::Error> for Failure {
 /// For the refusal of one of many jobs, which has no status of its own.
 impl From<ErrorView> for Failure {
     fn from(ErrorView { code, cause, message, hint, field }: ErrorView) -> Self {
-        let cause = cause_of(cause, &message, field.as_deref());
         Self { kind: if code == "not_found" { Kind::NotFound } else { Kind::Refused }, cause, message, hint, field }
     }
 }

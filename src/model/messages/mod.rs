@@ -2,7 +2,6 @@
 
 pub mod call;
 pub(super) mod limits;
-pub mod phrases;
 pub mod request;
 pub mod sequence_numbers;
 pub mod tunnel;

@@ -21,7 +21,6 @@ use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version,
 use crate::member::{DrainOrder, DrainProgress};
 use crate::member::{MemberState, PartitionSet, Status};
 use crate::notes::Note;
-use crate::phrases::LATE_WRITE;
 use crate::queue::QueueStatus;
 use crate::ring::Placement;
 use crate::schedule::ScheduleAction;
@@ -703,7 +702,6 @@ impl JobSnapshot {
 
 /// The reason why a job runs or does not run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(remote = "Self")]
 pub struct Explanation {
     /// The id of the job.
     pub id: ObjectId,
@@ -906,13 +904,11 @@ pub enum ErrorCause {
 
 /// A refused request. It changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[serde(remote = "Self")]
 #[error("{message}")]
 pub struct RequestError {
     /// The class of the error.
     pub code: ErrorCode,
     /// The cause, if the class is too coarse for a program.
-    #[serde(default = "crate::phrases::unstated_cause")]
     pub cause: Option<ErrorCause>,
     /// The error, as text for people.
     pub message: String,
@@ -943,7 +939,7 @@ impl RequestError {
     /// The error for a "job" or "file" that is in memory, and on no disk yet.
     #[doc(hidden)]
     pub fn late_write(kind: &str) -> Self {
-        Self::new(ErrorCode::Full, format!("no node could write the {kind} {LATE_WRITE}"))
+        Self::new(ErrorCode::Full, format!("no node could write the {kind} to its disk in time"))
             .with_cause(ErrorCause::LateWrite)
     }
 
@@ -972,6 +968,28 @@ impl From<InvalidField> for RequestError {
 mod tests {
     use super::*;
     use crate::id::{Actor, Dot, Generation};
+
+    #[test]
+    fn cause_of_a_received_error_does_not_depend_on_its_words() {
+        let cause = |stated: Option<&str>, message: &str| {
+            let fields = serde_json::json!({"code": "full", "cause": stated, "message": message});
+            rmp_serde::from_slice::<RequestError>(&rmp_serde::to_vec_named(&fields).unwrap()).unwrap().cause
+        };
+        assert_eq!(cause(Some("late_write"), "in other words"), Some(ErrorCause::LateWrite));
+        assert_eq!(cause(None, &RequestError::late_write("job").message), None);
+        assert_eq!(cause(Some("of_a_newer_version"), "in other words"), Some(ErrorCause::Unknown));
+    }
+
+    #[test]
+    fn condition_of_a_newer_version_is_read_as_none() {
+        let condition = |stated: &str| {
+            let fields = serde_json::json!({"id": ObjectId(1), "state": "pending", "reason": "in any words",
+                "waiting_for": stated, "owner": NodeId(1), "nodes": []});
+            serde_json::from_value::<Explanation>(fields).unwrap().waiting_for
+        };
+        assert_eq!(condition("paused_queue"), Some(WaitingFor::PausedQueue));
+        assert_eq!(condition("of_a_newer_version"), None);
+    }
 
     #[test]
     fn star_matches_any_text_and_question_mark_one_character() {

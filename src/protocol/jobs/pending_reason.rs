@@ -10,7 +10,6 @@ use flockwork_model::attempt::Attempt;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{ClusterView, Member, majority_in_reach};
-pub use flockwork_model::phrases::paused_queue_reason;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
 use flockwork_model::time::{Now, Timestamp};
@@ -21,6 +20,11 @@ use crate::old_copies::HoldBack;
 use crate::queues::Queues;
 
 pub use flockwork_model::job::WaitingFor;
+
+/// Returns the reason of a job with [`WaitingFor::PausedQueue`].
+pub fn paused_queue_reason(name: &str) -> String {
+    format!("waits in queue {name}, which is paused until `flockwork queue resume {name}`")
+}
 
 /// Why a job is pending.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,32 +22,33 @@ fn run(node: &FakeNode, arguments: &[&str]) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(output.stderr).unwrap())
 }
 
-/// A node that refuses each request in the words of 0.8.0, except that for the members.
-fn refusing(level: u16, status: u16, message: &'static str) -> FakeNode {
+/// A node that answers each request with this `error`, except that for the members.
+fn refusing(level: u16, status: u16, error: Value) -> FakeNode {
     FakeNode::new(move |line, _, _| match line {
         "GET /v1/nodes" => {
             json_reply(200, &json!({"nodes": [member("a", "alive", FEATURE_LEVEL), member("b", "alive", level)]}))
         }
-        _ => refusal(status, message),
+        _ => json_reply(status, &json!({"error": error})),
     })
 }
 
 #[test]
 fn unknown_route_or_field_is_explained_by_the_version_of_the_node() {
     for (status, message) in [(404, "the path /v1/top does not exist"), (422, "new: unknown field `new`")] {
-        let (code, error) = run(&refusing(MIN_FEATURE_LEVEL - 1, status, message), &["top"]);
+        let (code, error) = run(&refusing(MIN_FEATURE_LEVEL - 1, status, json!({"message": message})), &["top"]);
         assert!(code == Some(4) && error.contains(WAY_FORWARD), "{error}");
-        let (code, error) = run(&refusing(MIN_FEATURE_LEVEL, status, message), &["top"]);
+        let unsupported = json!({"cause": "unsupported", "message": message});
+        let (code, error) = run(&refusing(MIN_FEATURE_LEVEL, status, unsupported.clone()), &["top"]);
         let expected = format!("node b runs 0.9.0, which is older than this command: {message}");
         assert!(code == Some(4) && error.contains(&expected) && error.contains("upgrade it first"), "{error}");
-        let (_, error) = run(&refusing(FEATURE_LEVEL, status, message), &["top"]);
+        let (_, error) = run(&refusing(FEATURE_LEVEL, status, unsupported), &["top"]);
         assert!(error.starts_with(&format!("error: {message}")), "{error}");
     }
 }
 
 #[test]
 fn other_errors_of_an_older_node_cost_no_further_request() {
-    let node = refusing(MIN_FEATURE_LEVEL, 404, "no job has the id 3f2a");
+    let node = refusing(MIN_FEATURE_LEVEL, 404, json!({"cause": null, "message": "no job has the id 3f2a"}));
     let (code, error) = run(&node, &["job", JOB]);
     assert!(code == Some(3) && error.starts_with("error: no job has the id"), "{error}");
     assert_eq!(node.asked(), [format!("GET /v1/jobs/{JOB}")]);

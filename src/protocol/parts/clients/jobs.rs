@@ -5,7 +5,6 @@ use std::sync::Arc;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::{Job, StopKind, Update};
 use flockwork_model::kind::Kind;
-use flockwork_model::phrases::NO_REPLICA;
 use flockwork_model::request::{ErrorCause, ErrorCode, JobSnapshot, RequestError, Response};
 use flockwork_model::schedule::ScheduleAction;
 use flockwork_model::time::Now;
@@ -44,7 +43,7 @@ pub(super) fn find(base: &Base, prefix: JobIdPrefix) -> Result<ObjectId, Respons
             let is_stored_here =
                 base.cluster.ring().preference_list(partition).iter().any(|it| base.cluster.is_live(*it));
             if decides && !is_stored_here && base.cluster.absences().may_have_other_side() {
-                let message = format!("{NO_REPLICA} the job {prefix} is in reach");
+                let message = format!("no node that would store the job {prefix} is in reach");
                 let error = RequestError::new(ErrorCode::Unavailable, message).with_cause(ErrorCause::NoReplica);
                 return Err(Response::Refused(with_absent_holders(error, base.cluster.view())));
             }
