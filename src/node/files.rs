@@ -27,13 +27,13 @@ use flockwork_executor::{FileReader, FileStore, JobInputs};
 use flockwork_io::log::warn;
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::Blob;
-use flockwork_model::file::{FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_PIECES, PIECE_BYTES};
+use flockwork_model::file::{FileContent, FileRef, MAX_PIECES, PIECE_BYTES};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::request::{ErrorCause, ErrorCode, JobSnapshot, Receipt, Request, RequestError, Response};
-use flockwork_model::stored::{Contents, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
+use flockwork_model::stored::{Contents, DirectoryBody, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
 use flockwork_model::time::Timestamp;
 use flockwork_protocol::ring::majority;
 
@@ -179,21 +179,6 @@ impl ClusterFiles {
             }
         }
         store().await
-    }
-
-    /// Stores a directory of stored files.
-    ///
-    /// # Errors
-    /// A path is not allowed, there are too many files, or no node could store the directory.
-    pub async fn store_directory(&self, files: BTreeMap<String, FileRef>) -> Result<FileRef, RequestError> {
-        if files.keys().map(String::len).sum::<usize>() > MAX_DIRECTORY_PATH_BYTES {
-            let message = "the paths of the files are too long for one directory: store an archive instead";
-            return Err(RequestError {
-                field: Some("files".into()),
-                ..RequestError::new(ErrorCode::TooLarge, message)
-            });
-        }
-        self.store_part(FileContent::Directory(files), None).await
     }
 
     pub async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
@@ -467,14 +452,13 @@ impl FileStore for ClusterFiles {
         Box::pin(async move { self.for_job(inputs).write_left(job, &dir, inputs).await })
     }
 
-    fn for_outputs(&self) -> Option<Arc<dyn FileStore>> {
+    fn for_outputs(&self) -> Arc<dyn FileStore> {
         let snapshot = self.handle.snapshot();
-        let is_part_time = snapshot.placement.is_part_time(snapshot.node);
-        is_part_time.then(|| Arc::new(Self { outlasts_absence: true, ..self.clone() }) as Arc<dyn FileStore>)
+        Arc::new(Self { outlasts_absence: snapshot.placement.is_part_time(snapshot.node), ..self.clone() })
     }
 
-    fn for_purpose(&self, purpose: Purpose, stored_bytes: Arc<AtomicU64>) -> Option<Arc<dyn FileStore>> {
-        Some(Arc::new(Self { purpose, stored_bytes, lacks_copies: Arc::default(), ..self.clone() }))
+    fn for_purpose(&self, purpose: Purpose, stored_bytes: Arc<AtomicU64>) -> Arc<dyn FileStore> {
+        Arc::new(Self { purpose, stored_bytes, lacks_copies: Arc::default(), ..self.clone() })
     }
 
     fn lacks_copies(&self) -> bool {
@@ -493,12 +477,14 @@ impl FileStore for ClusterFiles {
         Box::pin(self.store_whole(contents))
     }
 
-    fn store_shards(
-        &self,
-        shards: Vec<FileRef>,
-        order: Option<TimeOrder>,
-    ) -> BoxFuture<'_, Result<FileRef, RequestError>> {
-        Box::pin(self.assemble(shards, BTreeMap::new(), order))
+    fn store_body(&self, body: DirectoryBody) -> BoxFuture<'_, Result<FileRef, RequestError>> {
+        Box::pin(async move {
+            body.validate()?;
+            if !body.shards.is_empty() {
+                return self.assemble(body.shards, BTreeMap::new(), TimeOrder::of(&body.times)).await;
+            }
+            self.store_contents(&body.into_contents()?).await
+        })
     }
 
     fn store(&self, content: FileReader) -> BoxFuture<'_, Result<FileRef, RequestError>> {
@@ -510,10 +496,6 @@ impl FileStore for ClusterFiles {
             let parts = self.content(earlier).await.map(|(content, _)| content.parts().map(|part| part.id).collect());
             Self { known_pieces: Arc::new(parts.unwrap_or_default()), ..self.clone() }.store(content).await
         })
-    }
-
-    fn store_directory(&self, files: BTreeMap<String, FileRef>) -> BoxFuture<'_, Result<FileRef, RequestError>> {
-        Box::pin(Self::store_directory(self, files))
     }
 }
 

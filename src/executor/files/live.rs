@@ -89,7 +89,7 @@ pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> ! {
 async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Result<SavedFiles, NotStored> {
     let (store, cluster) =
         core.files.get().zip(core.cluster.get()).ok_or(NotStored::lasting("this node has no store"))?;
-    let store = &store.for_purpose(purpose, Arc::default()).unwrap_or_else(|| Arc::clone(store));
+    let store = &store.for_purpose(purpose, Arc::default());
     let wanted_for = if purpose == Purpose::Upload { FilesFor::Client } else { FilesFor::Checkpoint };
     let storing = async {
         let opened = foreign_files::open_outputs(core, pod).await;

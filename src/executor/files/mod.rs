@@ -51,12 +51,12 @@ use flockwork_io::file_version::is_in_memory;
 use flockwork_io::removal;
 
 use super::supervision::pod_deadlines::Cause;
-use flockwork_model::file::{ATTRIBUTES_FILE, FileRef, Tree};
+use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::request::{ErrorCause, ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
-use flockwork_model::stored::{Contents, Purpose, TimeOrder, Transfer};
+use flockwork_model::stored::{Contents, DirectoryBody, Purpose, Transfer};
 
 pub use inputs::JobInputs;
 
@@ -91,85 +91,28 @@ pub trait FileStore: Debug + Send + Sync {
 
     /// Stores a new version of a file, except for the pieces that the `earlier` one has. The caller must
     /// [`hold`](Self::hold) the result.
-    #[doc(hidden)]
-    fn store_changes(&self, content: FileReader, _earlier: FileRef) -> BoxFuture<'_, Result<FileRef, RequestError>> {
-        self.store(content)
-    }
+    fn store_changes(&self, content: FileReader, earlier: FileRef) -> BoxFuture<'_, Result<FileRef, RequestError>>;
 
-    /// Stores a directory of stored files.
-    fn store_directory(&self, files: BTreeMap<String, FileRef>) -> BoxFuture<'_, Result<FileRef, RequestError>>;
+    /// The store for the files that a pod has left. It may wait for long where this one fails.
+    fn for_outputs(&self) -> Arc<dyn FileStore>;
 
-    /// The store for the files that a pod has left, if that is another one. It may wait for long where this one fails.
-    fn for_outputs(&self) -> Option<Arc<dyn FileStore>> {
-        None
-    }
-
-    /// The store that gives its files this purpose, if that is another one. It adds the size of each stored piece to `bytes`.
-    #[doc(hidden)]
-    fn for_purpose(&self, _purpose: Purpose, _bytes: Arc<AtomicU64>) -> Option<Arc<dyn FileStore>> {
-        None
-    }
+    /// The store that gives its files this purpose. It adds the size of each stored piece to `bytes`.
+    fn for_purpose(&self, purpose: Purpose, bytes: Arc<AtomicU64>) -> Arc<dyn FileStore>;
 
     /// Whether a file got fewer copies than it should, since [`for_purpose`](Self::for_purpose) returned this store.
-    #[doc(hidden)]
-    fn lacks_copies(&self) -> bool {
-        false
-    }
+    fn lacks_copies(&self) -> bool;
 
     /// Adds a use to a stored file and to all its parts. Returns whether each has as many copies as it should.
-    #[doc(hidden)]
-    fn hold(&self, _file: FileRef, _purpose: Purpose) -> BoxFuture<'_, Result<bool, RequestError>> {
-        Box::pin(async { Ok(true) })
-    }
+    fn hold(&self, file: FileRef, purpose: Purpose) -> BoxFuture<'_, Result<bool, RequestError>>;
 
     /// How long a file is kept after it was stored or held.
-    #[doc(hidden)]
-    fn retention(&self) -> Duration {
-        Duration::MAX
-    }
+    fn retention(&self) -> Duration;
 
-    /// Stores a directory like [`store_tree`](Self::store_tree), with its packs and the order of its times.
-    #[doc(hidden)]
-    fn store_contents<'a>(&'a self, contents: &'a Contents) -> BoxFuture<'a, Result<FileRef, RequestError>> {
-        if contents.needs_shards() { self.store_shards(Vec::new(), None) } else { self.store_tree(&contents.tree) }
-    }
+    /// Stores a directory of stored files, with its links, empty directories, modes, packs and the order of its times.
+    fn store_contents<'a>(&'a self, contents: &'a Contents) -> BoxFuture<'a, Result<FileRef, RequestError>>;
 
     /// Stores the directory that a client has described.
-    #[doc(hidden)]
-    fn store_body(&self, body: flockwork_model::stored::DirectoryBody) -> BoxFuture<'_, Result<FileRef, RequestError>> {
-        Box::pin(async move {
-            body.validate()?;
-            if !body.shards.is_empty() {
-                return self.store_shards(body.shards, TimeOrder::of(&body.times)).await;
-            }
-            self.store_contents(&body.into_contents()?).await
-        })
-    }
-
-    /// Stores the directory that these stored shards list.
-    #[doc(hidden)]
-    fn store_shards(
-        &self,
-        _shards: Vec<FileRef>,
-        _order: Option<TimeOrder>,
-    ) -> BoxFuture<'_, Result<FileRef, RequestError>> {
-        Box::pin(async {
-            Err(RequestError::new(ErrorCode::TooLarge, "this store takes no directory of so many files"))
-        })
-    }
-
-    /// Stores a directory of stored files, with its links, empty directories and modes. The error has the code `Conflict`
-    /// if a member is too old for these.
-    fn store_tree<'a>(&'a self, tree: &'a Tree) -> BoxFuture<'a, Result<FileRef, RequestError>> {
-        Box::pin(async move {
-            let mut files = tree.files.clone();
-            if !tree.attributes.is_empty() {
-                let content = io::Cursor::new(tree.attributes.encode()?);
-                files.insert(ATTRIBUTES_FILE.to_owned(), self.store(Box::new(content)).await?);
-            }
-            self.store_directory(files).await
-        })
-    }
+    fn store_body(&self, body: DirectoryBody) -> BoxFuture<'_, Result<FileRef, RequestError>>;
 }
 
 /// Creates the work directory of a job with input files or a stored checkpoint, and writes these into it. Returns `None` for

@@ -280,19 +280,7 @@ impl Collected {
 
     /// Stores the directory.
     pub(crate) async fn store(&self, store: &dyn FileStore) -> Result<SavedFiles, NotStored> {
-        let mut notes = self.notes.clone();
-        let directory = match store.store_contents(&self.contents).await {
-            Err(refusal) if refusal.code == ErrorCode::Conflict && !self.contents.needs_shards() => {
-                let paths = || self.contents.tree.paths_that_need_attributes().map(|path| format!("`{path}`"));
-                notes.extend(
-                    listed(paths(), paths().count())
-                        .map(|paths| Note::new(NoteKind::UnkeptChanges, format!("{}: {paths}", refusal.message))),
-                );
-                store.store_directory(self.contents.tree.files.clone()).await
-            }
-            stored => stored,
-        };
-        Ok(SavedFiles { directory: Some(directory?), notes })
+        Ok(SavedFiles { directory: Some(store.store_contents(&self.contents).await?), notes: self.notes.clone() })
     }
 }
 

@@ -57,7 +57,7 @@ impl Uploads {
     fn store(&self, purpose: Purpose) -> Result<Arc<dyn FileStore>, ErrorResponse> {
         let too_large = ReportError::TooLarge { what: "checkpoint", limit_bytes: MAX_CHECKPOINT_BYTES };
         let store = self.files.get().ok_or(too_large)?;
-        Ok(store.for_purpose(purpose, Arc::default()).unwrap_or_else(|| Arc::clone(store)))
+        Ok(store.for_purpose(purpose, Arc::default()))
     }
 
     async fn reserve(&self, person: Option<&str>, bytes: Option<u64>) -> Vec<OwnedSemaphorePermit> {

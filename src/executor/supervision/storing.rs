@@ -174,14 +174,14 @@ async fn try_to_store(
     bytes: &Arc<AtomicU64>,
 ) -> Result<SavedFiles, NotStored> {
     let Some(store) = core.files.get() else { return Ok(SavedFiles::default()) };
-    let (store, cluster) = (store.for_outputs().unwrap_or_else(|| Arc::clone(store)), core.cluster.get());
+    let cluster = core.cluster.get();
     if let Some(cluster) = cluster.filter(|_| pod.is_recovered)
         && cluster.read_job(key.job).await?.is_final()
     {
         return Err(NotStored::lasting("the job became final while this node was away"));
     }
     let purpose = Purpose::Save(Save::last(key.claim, SaveKind::Files));
-    let store = store.for_purpose(purpose, Arc::clone(bytes)).unwrap_or(store);
+    let store = store.for_outputs().for_purpose(purpose, Arc::clone(bytes));
     let others_may_have_files = pod.continues || pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
     let expects_all = *end == PodEnd::Exited(Exit::Code(0)) && !others_may_have_files;
     let occasion = Occasion::AtEnd { expects_all, keeps_inputs: may_lead_to_success(pod, end) };

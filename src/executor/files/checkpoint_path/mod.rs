@@ -550,8 +550,7 @@ impl Saver<'_> {
             return Err(NotStored::lasting(loss));
         }
         let save = pod.session.saves.next_files(key.claim);
-        let store = self.core.files.get().and_then(|store| store.for_purpose(Purpose::Save(save), Arc::default()));
-        let store = store.unwrap_or_else(|| Arc::clone(&of_path));
+        let store = of_path.for_purpose(Purpose::Save(save), Arc::default());
         let storing = async {
             *files = copy.store(moment, &*of_path, &*store).await?;
             let root = copy::store_root(&*of_path, moment, files).await?;
