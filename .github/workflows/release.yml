@@ -22,7 +22,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Compare the tag with the version
@@ -40,7 +40,7 @@ jobs:
         run: |
           FLOCKWORK_DOWNLOADS=target/packages PREFIX="$RUNNER_TEMP/trial" sh target/packages/install.sh
           "$RUNNER_TEMP/trial/bin/flockwork" demo
-      - uses: actions/upload-artifact@v6
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ matrix.runner }}
           path: target/packages
@@ -53,10 +53,10 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v7
+      - uses: actions/download-artifact@v8
         with:
           pattern: packages-*
           path: target/builds
