@@ -275,7 +275,9 @@ async fn job_of_colleague(client: &Client, name: &str) -> Option<(String, String
 
 async fn expiry_text(client: &Client) -> String {
     let period = match client.nodes().await.ok().and_then(|view| view.retention_seconds) {
-        Some(seconds) => format!("{} after their end", humantime::format_duration(Duration::from_secs(seconds))),
+        Some(seconds) => {
+            format!("{} after their end", flockwork_model::time::duration::format(Duration::from_secs(seconds)))
+        }
         None => "after the --retention of the nodes".to_owned(),
     };
     format!("It may have expired: jobs are deleted {period}, or after their --ttl")

@@ -202,15 +202,54 @@ impl Now {
 ///
 /// Nothing is rounded, because all nodes must have equal values.
 pub mod duration {
+    use jiff::SpanRelativeTo;
+    use jiff::fmt::friendly::SpanParser;
+
     use super::{Deserialize, Deserializer, Duration, Serialize, Serializer, de, fmt};
 
     /// September 2001. As a period, so many seconds would be over 30 years, so a user who writes more means a Unix time.
     pub const MIN_UNIX_SECONDS: f64 = 1e9;
 
+    /// 365.25 days.
+    const YEAR: Duration = Duration::from_secs(31_557_600);
+    /// 30.44 days.
+    const MONTH: Duration = Duration::from_secs(2_630_016);
+    const DAY: Duration = Duration::from_hours(24);
+
+    /// The units that [`format()`] writes.
+    const UNITS: [(&str, Duration); 9] = [
+        ("year", YEAR),
+        ("month", MONTH),
+        ("day", DAY),
+        ("h", Duration::from_hours(1)),
+        ("m", Duration::from_mins(1)),
+        ("s", Duration::from_secs(1)),
+        ("ms", Duration::from_millis(1)),
+        ("us", Duration::from_micros(1)),
+        ("ns", Duration::from_nanos(1)),
+    ];
+
+    /// Returns text such as "2days 1h 30m", which [`parse`] reads exactly.
+    ///
+    /// This text is stored, and programs read it, so it must not change. No printer of jiff writes both "days" and "h".
+    pub fn format(duration: Duration) -> String {
+        let mut rest = duration.as_nanos();
+        let mut terms = Vec::new();
+        for (unit, length) in UNITS {
+            let count = rest / length.as_nanos();
+            rest %= length.as_nanos();
+            if count > 0 {
+                let plural = if count > 1 && length >= DAY { "s" } else { "" };
+                terms.push(format!("{count}{unit}{plural}"));
+            }
+        }
+        if terms.is_empty() { "0s".to_owned() } else { terms.join(" ") }
+    }
+
     /// Writes `duration`.
     pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
-            serializer.collect_str(&humantime::format_duration(*duration))
+            serializer.serialize_str(&format(*duration))
         } else if duration.subsec_nanos().is_multiple_of(1_000_000)
             && let Ok(ms) = u64::try_from(duration.as_millis())
         {
@@ -237,15 +276,52 @@ pub mod duration {
         if let Ok(seconds) = text.parse::<f64>() {
             return from_seconds(seconds);
         }
-        // Version 2.4 of the library panics if the sum is exactly 2^64 seconds.
-        let with_units = |text: &str| std::panic::catch_unwind(|| humantime::parse_duration(text).ok()).ok().flatten();
-        if text.contains('M') && with_units(text).is_some() {
-            let (minutes, months) = (text.replace('M', "m"), text.replace('M', "months"));
+        let months = text.replace('M', "months");
+        if months != text && from_terms(&months).is_some() {
+            let minutes = text.replace('M', "m");
             return Err(format!("`{text}` can mean minutes or months: write {minutes} or {months}"));
         }
-        with_units(&text.to_ascii_lowercase()).or_else(|| from_clock(text)).ok_or_else(|| {
+        from_terms(&text.to_ascii_lowercase()).or_else(|| from_clock(text)).ok_or_else(|| {
             format!("`{text}` is not a duration: write \"1m30s\", \"500ms\", \"01:30:00\" or a number of seconds")
         })
+    }
+
+    /// Adds up terms such as "1.5d" and "30 min".
+    ///
+    /// jiff cannot read the whole text, because it refuses a fraction of a day, and a smaller unit before a larger one.
+    fn from_terms(text: &str) -> Option<Duration> {
+        let mut sum = Duration::ZERO;
+        let mut rest = text.trim_start();
+        loop {
+            let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
+            let tail = tail.trim_start();
+            let (unit, tail) = tail.split_at(tail.find(|c: char| !c.is_alphabetic()).unwrap_or(tail.len()));
+            sum = sum.checked_add(multiply(number, length_of(unit)?)?)?;
+            rest = tail.trim_start();
+            if rest.is_empty() {
+                return Some(sum);
+            }
+        }
+    }
+
+    /// Returns the length of a unit in any spelling, such as "h", "hrs" or "hour".
+    fn length_of(unit: &str) -> Option<Duration> {
+        let span = SpanParser::new().parse_span(format!("1{unit}")).ok()?;
+        // For jiff, the length of these two depends on a date.
+        match (span.get_years(), span.get_months()) {
+            (1, _) => Some(YEAR),
+            (_, 1) => Some(MONTH),
+            _ => Some(span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.unsigned_abs()),
+        }
+    }
+
+    /// Multiplies `unit` by a decimal number, without the rounding of a float. `None` if the nanoseconds are not whole.
+    fn multiply(number: &str, unit: Duration) -> Option<Duration> {
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let scaled = format!("{whole}{fraction}").parse::<u128>().ok()?.checked_mul(unit.as_nanos())?;
+        let scale = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+        let nanos = scaled / scale;
+        (scaled.is_multiple_of(scale) && nanos <= Duration::MAX.as_nanos()).then(|| Duration::from_nanos_u128(nanos))
     }
 
     /// Reads `HOURS:MM:SS`. Two parts could also be minutes and seconds, so they are refused.
@@ -349,6 +425,53 @@ mod tests {
         assert!(duration::parse("NaN").is_err());
         assert!(duration::parse("1e300").is_err());
         assert!(duration::parse("18446744073709551615s 1000000000ns").is_err());
+    }
+
+    #[test]
+    fn each_spelling_of_a_unit_keeps_its_length() {
+        for (spellings, nanos) in [
+            ("nanos nsec ns", 1),
+            ("usec us µs", 1_000),
+            ("millis msec ms", 1_000_000),
+            ("seconds second secs sec s", 1_000_000_000),
+            ("minutes minute mins min m", 60_000_000_000),
+            ("hours hour hrs hr h", 3_600_000_000_000),
+            ("days day d", 86_400_000_000_000),
+            ("weeks week wks wk w", 604_800_000_000_000),
+            ("months month", 2_630_016_000_000_000),
+            ("years year yrs yr y", 31_557_600_000_000_000),
+        ] {
+            for unit in spellings.split(' ') {
+                assert_eq!(duration::parse(&format!("3{unit}")), Ok(Duration::from_nanos(3 * nanos)), "{unit}");
+            }
+        }
+    }
+
+    #[test]
+    fn terms_have_any_order_and_any_of_them_a_fraction() {
+        for text in ["1.5d", "12h 1day", "12h1d", " 0.5 d 24 h ", "18h 18h"] {
+            assert_eq!(duration::parse(text), Ok(Duration::from_hours(36)), "{text}");
+        }
+        for text in ["", " ", "h", "1h 30", "-1h", "+1h", "1h ago", "1,5h", "1.2.3h", "1.5ns", "P1D", "1 parsec"] {
+            assert!(duration::parse(text).is_err(), "{text}");
+        }
+        assert_eq!(duration::parse("30M"), Err("`30M` can mean minutes or months: write 30m or 30months".into()));
+    }
+
+    #[test]
+    fn text_of_a_duration_stays_as_earlier_releases_wrote_it() {
+        for (duration, text) in [
+            (Duration::ZERO, "0s"),
+            (Duration::from_millis(90_500), "1m 30s 500ms"),
+            (Duration::from_hours(24), "1day"),
+            (Duration::from_hours(14 * 24), "14days"),
+            (Duration::from_hours(90 * 24), "2months 29days 2h 52m 48s"),
+            (Duration::new(31_557_600 + 2_630_016, 2_003), "1year 1month 2us 3ns"),
+            (Duration::MAX, "584542046090years 7months 15days 17h 5m 3s 999ms 999us 999ns"),
+        ] {
+            assert_eq!(duration::format(duration), text);
+            assert_eq!(duration::parse(text), Ok(duration));
+        }
     }
 
     #[test]

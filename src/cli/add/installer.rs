@@ -157,7 +157,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
     };
     let at_boot = service.start_at_boot();
     let Some(Announcement { node, name, http_addr, cluster_addr, .. }) = announcement else {
-        let time = humantime::format_duration(READY_TIMEOUT);
+        let time = flockwork_model::time::duration::format(READY_TIMEOUT);
         let dropped = dropped_options.map(|warning| format!("; {warning}")).unwrap_or_default();
         return Err(failed(format!("the node is not ready after {time}, and keeps trying{dropped}"))
             .with_hint(format!("`{}` on the host shows why", service.log_command())));

@@ -291,7 +291,7 @@ impl Connection {
 }
 
 fn silence(step: &str) -> Failure {
-    let time = humantime::format_duration(SILENCE_TIMEOUT);
+    let time = flockwork_model::time::duration::format(SILENCE_TIMEOUT);
     Failure::new(Kind::Failed, format!("{step}: the host has not answered for {time}"))
 }
 

@@ -292,7 +292,7 @@ async fn run(program: &Path, arguments: &[String]) -> Result<(), String> {
         Ok(Ok(status)) if status.success() => Ok(()),
         Ok(Ok(status)) => Err(status.to_string()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("it took longer than {}", humantime::format_duration(HOOK_TIMEOUT))),
+        Err(_) => Err(format!("it took longer than {}", duration::format(HOOK_TIMEOUT))),
     }
 }
 

@@ -52,7 +52,7 @@ struct NewValues {
 
 /// Returns a time limit as the HTTP interface takes it.
 pub(crate) fn limit_as_json(limit: Option<Duration>) -> Value {
-    limit.map(|limit| humantime::format_duration(limit).to_string()).into()
+    limit.map(duration::format).into()
 }
 
 fn time_limit(text: &str) -> Result<Value, String> {

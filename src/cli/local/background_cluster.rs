@@ -50,7 +50,7 @@ pub(crate) async fn start(session: &Session, args: &UpArgs) -> Outcome {
         command.args(["--max", &max.to_string()]);
     }
     if let Some(idle) = args.idle {
-        command.arg("--idle").arg(humantime::format_duration(idle).to_string());
+        command.arg("--idle").arg(flockwork_model::time::duration::format(idle));
     }
     if let Some(gpus) = &args.gpus {
         command.args(["--gpus", &gpus.to_string()]);

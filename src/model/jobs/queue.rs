@@ -55,7 +55,7 @@ pub struct Rate {
 
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.starts, humantime::format_duration(self.window))
+        write!(f, "{}/{}", self.starts, duration::format(self.window))
     }
 }
 

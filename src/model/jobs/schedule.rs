@@ -134,11 +134,11 @@ impl Schedule {
                 Ok(Times::Cron(Box::new(cron), zone))
             }
             (None, Some(every)) if self.time_zone.is_some() => {
-                let every = humantime::format_duration(every);
+                let every = duration::format(every);
                 Err(wrong("time_zone", format!("is allowed only with a cron pattern, not with every {every}")))
             }
             (None, Some(every)) if !(MIN_INTERVAL..=MAX_DURATION).contains(&every) || every.subsec_nanos() != 0 => {
-                let longest = humantime::format_duration(MAX_DURATION);
+                let longest = duration::format(MAX_DURATION);
                 Err(wrong("every", format!("must be a whole number of seconds, from 1s to {longest}")))
             }
             // The number of a run is its planned time in whole seconds.

@@ -21,7 +21,7 @@ use flockwork_model::part_time::is_part_time;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
-use flockwork_model::time::Timestamp;
+use flockwork_model::time::{Timestamp, duration};
 
 /// Waiting jobs with equal requirements.
 #[derive(Debug, Clone, Copy)]
@@ -145,7 +145,7 @@ pub fn plan_scaling(
     let needed = if more > 0 { nodes.saturating_add(more) } else { in_use.max(1) };
     let mut reason = if more > 0 {
         let (wait, new) = (if waiting_jobs == 1 { "job waits" } else { "jobs wait" }, if more == 1 { "" } else { "s" });
-        let longest = humantime::format_duration(Duration::from_secs(longest.as_secs()));
+        let longest = duration::format(Duration::from_secs(longest.as_secs()));
         format!("{waiting_jobs} {wait} for up to {longest}; that is work for {more} more node{new}")
     } else if in_use == 0 {
         "no job runs or waits".to_owned()

@@ -24,7 +24,7 @@ use flockwork_model::kind::Kind;
 use flockwork_model::member::{ClusterView, MemberState, majority_in_reach};
 use flockwork_model::restart::RestartStage;
 use flockwork_model::spec::{MAX_DURATION, OnPartition};
-use flockwork_model::time::Moment;
+use flockwork_model::time::{Moment, duration};
 
 use crate::absences::Absences;
 use crate::old_copies::HoldBack;
@@ -135,11 +135,11 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
     };
     let is_over = |at: Option<Moment>| at.is_some_and(|at| at <= now);
     if let Some(limit) = record.total_timeout().filter(|_| is_over(limits.total)) {
-        let limit = humantime::format_duration(limit);
+        let limit = duration::format(limit);
         return OwnerAction::TimeOut(format!("it did not end within its total_timeout of {limit}"));
     }
     if let Some(limit) = spec.queue_timeout.filter(|_| is_over(limits.queue)) {
-        let limit = humantime::format_duration(limit);
+        let limit = duration::format(limit);
         return OwnerAction::TimeOut(format!("its first attempt did not start within its queue_timeout of {limit}"));
     }
     if spec.queue.as_ref().is_some_and(|queue| queue.for_all) {

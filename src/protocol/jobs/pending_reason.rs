@@ -12,7 +12,7 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{ClusterView, Member, majority_in_reach};
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
-use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::time::{Now, Timestamp, duration};
 
 use super::lifecycle::{must_wait_for_majority, waits_for_jobs};
 use crate::absences::Absence;
@@ -180,7 +180,7 @@ pub fn wait_for_nodes(
         return Some(format!("held back after a stop of the cluster: {}", hold.describe(view)));
     }
     let end = match time_until_lost(record, now, down)? {
-        Some(left) => format!("in {}", humantime::format_duration(left)),
+        Some(left) => format!("in {}", duration::format(left)),
         None => "when a majority of the members is in reach".to_owned(),
     };
     let (_, attempt) = record.current_attempt()?;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use flockwork_model::id::NodeId;
 use flockwork_model::roster::Role;
+use flockwork_model::time::duration;
 use flockwork_views::{InviteView, NewTokenView, RevokedView, SecretsView, TokensView};
-use humantime::format_duration;
 use serde_json::{Value, json};
 
 use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
@@ -15,7 +15,7 @@ use crate::client::{Client, Request};
 
 impl Client {
     pub(crate) fn create_invite(&self, valid_for: Option<Duration>) -> Call<'_, InviteView> {
-        self.call(Request::post("/v1/invites", OnlyIfUnsent).optional("valid_for", valid_for.map(format_duration)))
+        self.call(Request::post("/v1/invites", OnlyIfUnsent).optional("valid_for", valid_for.map(duration::format)))
     }
 
     pub(crate) fn end_invites(&self) -> Call<'_, Value> {
@@ -34,7 +34,7 @@ impl Client {
         os_user: Option<&str>,
     ) -> Call<'_, NewTokenView> {
         let request = Request::post("/v1/tokens", OnlyIfUnsent).query("name", name).optional("role", role);
-        self.call(request.optional("valid_for", valid_for.map(format_duration)).optional("os_user", os_user))
+        self.call(request.optional("valid_for", valid_for.map(duration::format)).optional("os_user", os_user))
     }
 
     pub(crate) fn tokens(&self) -> Call<'_, TokensView> {

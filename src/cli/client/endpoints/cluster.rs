@@ -53,7 +53,7 @@ impl Client {
         new_nodes_have_gpus: bool,
         min_nodes: Option<usize>,
     ) -> Result<RawAnswer<AutoscaleView>, Failure> {
-        let request = Request::get("/v1/autoscale").query("idle", humantime::format_duration(idle));
+        let request = Request::get("/v1/autoscale").query("idle", flockwork_model::time::duration::format(idle));
         let request = request.flag("without_gpus", !new_nodes_have_gpus);
         self.call(request.optional("min", min_nodes).flag("preview", min_nodes.is_none())).raw().await
     }

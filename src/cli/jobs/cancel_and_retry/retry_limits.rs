@@ -37,7 +37,7 @@ pub(super) struct RetryLimits {
 /// or its array. For a step the command names the flow, so that the later steps run too.
 pub(crate) fn retry_command(job: &JobView, id: &str) -> Option<String> {
     let attempt = job.representative_attempt().filter(|_| job.state == JobState::Failed && !job.spec.terminal)?;
-    let twice = |limit: Duration| humantime::format_duration(limit * 2).to_string().replace(' ', "");
+    let twice = |limit: Duration| duration::format(limit * 2).replace(' ', "");
     let option = match job.end_cause() {
         Some(EndCause::Timeout) => format!("--timeout {}", twice(job.spec.timeout?)),
         Some(EndCause::TotalTimeout) => format!("--total-timeout {}", twice(job.spec.total_timeout?)),

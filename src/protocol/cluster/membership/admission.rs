@@ -2,7 +2,7 @@
 
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{ClusterSettings, NodeInfo, Status, WIRE_VERSION};
-use flockwork_model::time::Moment;
+use flockwork_model::time::{Moment, duration};
 
 /// A node that gossips with this one, but cannot be a member, because its settings differ or its version is too old.
 #[derive(Debug, Clone)]
@@ -26,8 +26,7 @@ pub(super) fn describe_differences(ours: &ClusterSettings, theirs: &NodeInfo) ->
     compare("the cluster's name", ours.name.clone(), their.name.clone());
     compare("partitions", ours.partitions.to_string(), their.partitions.to_string());
     compare("replicas", ours.replicas.to_string(), their.replicas.to_string());
-    let pretty = |duration| humantime::format_duration(duration).to_string();
-    compare("forget_after", pretty(ours.forget_after), pretty(their.forget_after));
+    compare("forget_after", duration::format(ours.forget_after), duration::format(their.forget_after));
     compare("the wire version", WIRE_VERSION.to_string(), theirs.wire_version.to_string());
     let who = format!("node {} ({}) at {}", theirs.name, theirs.node, theirs.cluster_addr);
     (!differences.is_empty()).then(|| format!("{who} has other cluster settings: {}", differences.join("; ")))

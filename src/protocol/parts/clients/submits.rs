@@ -11,7 +11,7 @@ use flockwork_model::packed::{JOBS_PER_ARRAY, Submitter};
 use flockwork_model::request::{ErrorCode, JobToCreate, RequestError, Response, SubmitOutcome};
 use flockwork_model::spec::{Durability, InvalidField};
 use flockwork_model::stored::FileRequest;
-use flockwork_model::time::Now;
+use flockwork_model::time::{Now, duration};
 use flockwork_model::wire::Message;
 
 use super::{Caller, Clients, answer_at_once};
@@ -256,7 +256,7 @@ impl Clients {
         if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }
-        let message = format!("must be at most {} with the role submit", humantime::format_duration(most));
+        let message = format!("must be at most {} with the role submit", duration::format(most));
         let hint = "`flockwork update ID --ttl` can be repeated later, and the node option --max-ttl raises the limit";
         Err(RequestError::from(InvalidField::new("ttl", message)).with_hint(hint))
     }

@@ -9,7 +9,7 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::previous_run::PreviousRunEnd;
 use flockwork_model::resources::Resources;
-use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::time::{Now, Timestamp, duration};
 use flockwork_model::time_spent::FileTimes;
 
 use super::Runner;
@@ -209,9 +209,7 @@ pub(super) fn attempt_outcome(
         PodEnd::Exited(Exit::Code(0)) => (Phase::Succeeded, Some(Exit::Code(0)), String::new()),
         PodEnd::Exited(exit) => (Phase::Failed, Some(exit), String::new()),
         PodEnd::ResultLost => (Phase::Failed, Some(Exit::Code(0)), String::new()),
-        PodEnd::Silent(limit) => {
-            (Phase::Failed, None, format!("no heartbeat for {}", humantime::format_duration(limit)))
-        }
+        PodEnd::Silent(limit) => (Phase::Failed, None, format!("no heartbeat for {}", duration::format(limit))),
         PodEnd::Stopped(exit) => {
             let over = record.stop.is_some() || record.is_superseded(claim) || record.state().is_terminal();
             (if over { Phase::Stopped } else { Phase::Returned }, Some(exit), because.to_owned())

@@ -14,6 +14,7 @@ use flockwork_model::placement_notes::{self, AVOIDED_NODE};
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
 use flockwork_model::sharing::{Lane, PersonUse};
+use flockwork_model::time::duration;
 
 use crate::placement::choices::{Choice, Reason};
 use crate::placement::dispatcher::{Context, Dispatcher};
@@ -149,8 +150,7 @@ impl Dispatcher {
 /// Says why the jobs of the lane `ahead` start before those of `own`.
 fn reason_to_be_ahead<'a>(ahead: &Lane, own: &Lane, use_of: impl Fn(&str) -> Option<&'a PersonUse>) -> String {
     let name = |person: &str| if person.is_empty() { "users without a token".to_owned() } else { person.to_owned() };
-    let amount =
-        |person: &str| humantime::format_duration(Duration::from_secs(use_of(person).map_or(0, score) / 1_000));
+    let amount = |person: &str| duration::format(Duration::from_secs(use_of(person).map_or(0, score) / 1_000));
     let why = if own.preemptible && !ahead.preemptible {
         "they are not preemptible".to_owned()
     } else if ahead.urgent && !own.urgent {
