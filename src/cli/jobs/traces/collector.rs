@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use percent_encoding::percent_decode_str;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use reqwest::{Certificate, Response, Url};
 use serde_json::Value;
@@ -49,7 +50,7 @@ impl Collector {
             headers("--headers", args.headers.iter().map(String::as_str), |value| value.into())?
         } else {
             let (name, list) = setting("HEADERS").unwrap_or_default();
-            headers(&name, list.split(','), percent_decode)?
+            headers(&name, list.split(','), |value| percent_decode_str(value).collect())?
         };
         warn_of_unused_settings();
         let timeout = timeout();
@@ -200,19 +201,6 @@ fn headers<'a>(
         headers.append(name, value);
     }
     Ok(headers)
-}
-
-/// Replaces each `%XX` by its byte. Any other `%` stays.
-fn percent_decode(text: &str) -> Vec<u8> {
-    let mut parts = text.as_bytes().split(|byte| *byte == b'%');
-    let mut decoded = parts.next().unwrap_or_default().to_vec();
-    for part in parts {
-        match part.get(..2).and_then(|digits| data_encoding::HEXLOWER_PERMISSIVE.decode(digits).ok()) {
-            Some(byte) => decoded.extend(byte.iter().chain(&part[2..])),
-            None => decoded.extend(b"%".iter().chain(part)),
-        }
-    }
-    decoded
 }
 
 fn timeout() -> Duration {
