@@ -120,7 +120,5 @@ async fn node_that_goes_back_continues_from_a_save_of_this_version() {
         training.save(&cluster, epoch).await;
         restart_as(&mut cluster, program).await;
     }
-    // The previous release restores only the checkpoint, so its attempt begins a new log.
-    let log = training.finish(&cluster).await;
-    assert!(log.ends_with("7 8 9\n"), "{log}");
+    assert_eq!(training.finish(&cluster).await, ALL_EPOCHS);
 }

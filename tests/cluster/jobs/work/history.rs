@@ -125,5 +125,6 @@ async fn unknown_name_says_when_jobs_expire() {
 async fn previous_release_takes_submits_and_retries_from_a_repository() {
     let cluster = Cluster::of_program(1, &program_of(PREVIOUS), "--slots 2").await;
     let script = format!("{REPOSITORY}; {REPAIRED_SWEEP}; origin sweep; table sweep 1,4; flockwork ps | wc -l");
-    assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "task,state\n1,succeeded\n2,succeeded\n3\n");
+    let expected = "HEAD, with untracked files\ntask,state\n1,succeeded\n2,succeeded\n3\n";
+    assert_eq!(Desk::at(&cluster).shell(&script).await.success(), expected);
 }
