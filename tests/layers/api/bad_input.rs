@@ -1,5 +1,7 @@
 //! Tests that the answer to an invalid request has the right status and names the error.
 
+use std::collections::BTreeSet;
+
 use flockwork_api::ApiConfig;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
@@ -196,6 +198,34 @@ async fn only_a_request_that_the_node_does_not_know_has_the_cause_unsupported() 
         let (_, body) = send(request).await;
         assert_eq!(body["error"].get("cause"), Some(&cause), "{body}");
     }
+}
+
+#[tokio::test]
+async fn each_route_takes_the_query_parameters_that_openapi_declares() {
+    let world = world().await;
+    let job = world.submitted(json!({"command": ["true"]})).await.to_string();
+    let document = serde_json::to_value(flockwork_api::openapi()).unwrap();
+    let mut differences = Vec::new();
+    for (path, operations) in document["paths"].as_object().unwrap() {
+        for (method, operation) in operations.as_object().unwrap() {
+            let parameters = operation["parameters"].as_array().into_iter().flatten();
+            let in_query = parameters.filter(|parameter| parameter["in"] == "query");
+            let declared: BTreeSet<&str> = in_query.map(|parameter| parameter["name"].as_str().unwrap()).collect();
+            if declared.is_empty() {
+                continue;
+            }
+            // A route checks this parameter before it looks for unknown ones.
+            let required = if path == "/v1/tokens" { "&name=ana" } else { "" };
+            let url = world.url(&format!("{}?unknown=1{required}", path.replace("{id}", &job)));
+            let (_, body) = send(world.client.request(method.to_uppercase().parse().unwrap(), url)).await;
+            let hint = body["error"]["hint"].as_str().unwrap_or_default();
+            let taken = hint.trim_prefix("this path has the query parameters ").split(", ");
+            if BTreeSet::from_iter(taken) != declared {
+                differences.push(format!("{method} {path} declares {declared:?}: {body}"));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{differences:#?}");
 }
 
 #[tokio::test]
