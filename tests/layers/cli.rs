@@ -805,7 +805,7 @@ fn impact_is_a_table_or_json() {
     let node = FakeNode::new(move |line, _, _| match line {
         "GET /v1/nodes" => json_reply(200, &json!({"nodes": [{"id": "0000000a", "name": "n1"}]})),
         "GET /v1/nodes/0000000a/impact" => json_reply(200, &answer),
-        _ => json_reply(409, &json!({"error": {"message": "n1 is alive", "hint": "drain it"}})),
+        _ => json_reply(409, &json!({"error": {"cause": null, "message": "n1 is alive", "hint": "drain it"}})),
     });
     let home = Home::new();
     let shown = stdout_of(&home.flockwork(&["impact", "n1", "--addr", &node.addr()]).assert().code(0));

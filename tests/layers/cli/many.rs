@@ -160,7 +160,7 @@ fn live_node_is_preferred_over_a_down_one_with_the_same_name() {
                 "GET /v1/nodes" => {
                     json_reply(200, &json!({"nodes": [node("0000000a", states[0]), node("0000000b", states[1])]}))
                 }
-                _ => json_reply(404, &json!({"error": {"code": "not_found", "message": "enough"}})),
+                _ => json_reply(404, &json!({"error": {"code": "not_found", "cause": null, "message": "enough"}})),
             }
         })
     };
