@@ -217,7 +217,11 @@ async fn each_route_takes_the_query_parameters_that_openapi_declares() {
             // A route checks this parameter before it looks for unknown ones.
             let required = if path == "/v1/tokens" { "&name=ana" } else { "" };
             let url = world.url(&format!("{}?unknown=1{required}", path.replace("{id}", &job)));
-            let (_, body) = send(world.client.request(method.to_uppercase().parse().unwrap(), url)).await;
+            let mut request = world.client.request(method.to_uppercase().parse().unwrap(), url);
+            if path == "/v1/files" {
+                request = request.header("content-type", "application/octet-stream");
+            }
+            let (_, body) = send(request).await;
             let hint = body["error"]["hint"].as_str().unwrap_or_default();
             let taken = hint.trim_prefix("this path has the query parameters ").split(", ");
             if BTreeSet::from_iter(taken) != declared {
