@@ -15,6 +15,7 @@ mod jobs;
 pub mod merging;
 mod messages;
 pub mod patch;
+pub mod shell;
 pub mod stored;
 mod stream;
 pub mod time;

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use flockwork_model::array::fill_text;
+use flockwork_model::shell::{possible_commands, possible_values, words};
 use flockwork_model::spec::{CwdOrigin, Spec};
 use flockwork_views::CHECK_CWD_HEADER;
 use globset::Glob;
@@ -27,9 +28,6 @@ use crate::output::render::printable;
 
 /// After so many words, a search lists their directories, because each further word could cost a request to a file server.
 const MAX_SINGLE_LOOKUPS: usize = 1_000;
-
-/// The characters at which a word of a script ends, in a shell or another language.
-const WORD_ENDS: [char; 12] = [' ', '\t', '<', '>', '(', ')', '"', '\'', '`', '=', ',', '\r'];
 
 /// Without a path, these describe the current directory. In an empty one, they would succeed with a wrong answer.
 const LISTING_PROGRAMS: [&str; 4] = ["ls", "du", "find", "tree"];
@@ -151,14 +149,13 @@ fn find_in_command(search: &mut Search<'_>, command: &[String]) -> Option<String
 }
 
 fn find_in_script(search: &mut Search<'_>, script: &str) -> Option<String> {
-    script.split([';', '&', '|', '\n']).find_map(|command| {
-        let is_program = |word: &str| !word.contains('/') && command.trim_start().starts_with(word);
+    possible_commands(script).map(str::trim_start).find_map(|command| {
+        let program = possible_values(command).next().filter(|word| !word.contains('/'));
+        let arguments = command.trim_prefix(program.unwrap_or_default());
+        // The script may be in another language, which has commas between arguments.
+        let plain = arguments.split(',').flat_map(possible_values).map(str::to_owned);
         // The second way finds a quoted name with a space.
-        let quoted = shlex::split(command).unwrap_or_default();
-        let plain = command.split(WORD_ENDS).filter(|word| !word.is_empty());
-        let words = plain.enumerate().chain(quoted.iter().map(String::as_str).enumerate());
-        let mut arguments = words.filter(|(at, word)| *at > 0 || !is_program(word)).map(|(_, word)| word);
-        arguments.find(|word| search.has(word)).map(str::to_owned)
+        plain.chain(words(arguments)).find(|word| search.has(word))
     })
 }
 

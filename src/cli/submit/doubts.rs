@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use flockwork_model::array::any_text_of_array;
-use flockwork_model::array::shell_line::scripts_in;
 use flockwork_model::resources::Memory;
+use flockwork_model::shell::{pieces, possible_words, scripts_in};
 use flockwork_model::spec::Spec;
 
 use super::current_dir::{SPELLINGS, below_here};
@@ -97,9 +97,7 @@ pub(crate) fn check_paths_of_synced_job(command: &[String]) -> Result<(), String
 
 /// Shared data has the time of its node's cache, so make would keep a target that is older than the user's file.
 fn check_data_of_make(spec: &Spec) -> Result<(), String> {
-    let words = || spec.command.iter().flat_map(|word| word.split([' ', '\n', '/', ';', '(']));
-    let compares_times =
-        words().any(|word| word == "make") && !words().any(|word| matches!(word, "-B" | "--always-make"));
+    let compares_times = mentions(spec, &["make"]) && !mentions(spec, &["-B", "--always-make"]);
     if spec.data.is_empty() || !spec.files_in.contains_key("./") || !compares_times {
         return Ok(());
     }
@@ -119,8 +117,7 @@ fn check_data_of_make(spec: &Spec) -> Result<(), String> {
 
 /// Refuses the placeholders of GNU parallel, unless the command starts a program that has them too.
 fn check_parallel_placeholders(template: &Spec) -> Result<(), String> {
-    let mut words = template.command.iter().flat_map(|word| word.split([' ', '\n', '/', '|', ';']));
-    if words.any(|word| matches!(word, "parallel" | "fd" | "fdfind" | "rush")) {
+    if mentions(template, &["parallel", "fd", "fdfind", "rush"]) {
         return Ok(());
     }
     let array = Spec { array: Some(Box::default()), stdin: None, ..template.clone() };
@@ -138,9 +135,17 @@ fn check_parallel_placeholders(template: &Spec) -> Result<(), String> {
     Ok(())
 }
 
+/// Whether the command has one of these names, also in a script or a path.
+fn mentions(spec: &Spec, names: &[&str]) -> bool {
+    spec.command.iter().flat_map(|word| word.split('/')).flat_map(possible_words).any(|word| names.contains(&word))
+}
+
 /// Dash reads `&>` as `&` and `>`, so the next command would start too early. A node fails the job if none follows.
 fn check_redirections(script: &str) -> Result<(), String> {
-    let Some(at) = bash_redirection_in(script) else { return Ok(()) };
+    let Some(redirection) = pieces(script).into_iter().find(|piece| piece.text.starts_with("&>")) else {
+        return Ok(());
+    };
+    let at = redirection.at;
     let begin = script[..at].rfind('\n').map_or(0, |end| end + 1);
     let line = shortened(script[begin..].lines().next().unwrap_or_default().trim(), 80);
     let text = format!(
@@ -152,23 +157,4 @@ fn check_redirections(script: &str) -> Result<(), String> {
     }
     warnings::of_bash_redirection(text);
     Ok(())
-}
-
-/// Returns the position of the first `&>` outside of quotes and comments.
-fn bash_redirection_in(script: &str) -> Option<usize> {
-    let mut closing = None;
-    let mut signs = script.char_indices();
-    while let Some((at, sign)) = signs.next() {
-        match (closing, sign) {
-            (Some(end), _) if end == sign => closing = None,
-            (None | Some('"'), '\\') => _ = signs.next(),
-            (None, '\'' | '"') => closing = Some(sign),
-            (None, '#') if at == 0 || script[..at].ends_with([' ', '\t', '\n', ';']) => closing = Some('\n'),
-            // The text of a here-document is no code, and the rest cannot be told from it without a parser.
-            (None, '<') if script[at..].starts_with("<<") => return None,
-            (None, '&') if script[at..].starts_with("&>") && !script[..at].ends_with('&') => return Some(at),
-            _ => {}
-        }
-    }
-    None
 }

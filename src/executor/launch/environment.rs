@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::ranks::mpi;
 use flockwork_io::binary;
 use flockwork_model::pod::PodStart;
+use flockwork_model::shell::possible_values;
 use flockwork_model::spec::{Spec, is_mpi_launcher};
 
 /// Variables of the node's environment that every pod inherits beside `PATH`: the user, the shell, the language and the
@@ -109,8 +110,7 @@ fn workers_of_torchrun(spec: &Spec) -> Option<&str> {
 
 /// Returns the values of an option with one of these `names`, also behind `uv run` or in the text of `sh -c`.
 fn values_of<'a>(spec: &'a Spec, names: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
-    let words = spec.command.iter().flat_map(|text| text.split([' ', '\t', '\n', '=', '"', '\'', ';', ')']));
-    let words = words.filter(|word| !word.is_empty());
+    let words = spec.command.iter().flat_map(|text| possible_values(text));
     words.clone().zip(words.skip(1)).filter(move |(word, _)| names.contains(word)).map(|(_, value)| value)
 }
 

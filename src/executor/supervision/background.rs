@@ -10,10 +10,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::files::access::with_rights_of;
 use crate::pod::Pod;
-use flockwork_model::array::shell_line::{SHELLS, scripts_in};
-
-/// The words that end a compound command, and start nothing.
-const CLOSING_WORDS: [&str; 4] = ["done", "fi", "esac", "}"];
+use flockwork_model::shell::{is_common_shell, name_of, scripts_in, tokens};
 
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
@@ -36,88 +33,47 @@ fn ends_in_background(command: &[String], dir: &Path) -> bool {
 
 /// Also judges the script file that the last command runs, and so on for `depth` files.
 fn script_ends_in_background(script: &str, shell: &str, dir: &Path, depth: usize) -> bool {
-    let tokens = tokens_of(script);
+    let tokens = tokens(script);
     let last = tokens.rsplit(|token| [";", "\n", "&&", "&"].contains(token)).find(|words| !words.is_empty());
-    is_last_in_background(script, is_dash(shell))
+    is_last_in_background(&tokens, is_dash(name_of(shell)))
         || last.and_then(|words| file_ends_in_background(words, dir, depth)).unwrap_or(false)
 }
 
 /// Judges the file of `sh FILE` or `./FILE`. `None` if the words run no shell script.
 fn file_ends_in_background(words: &[&str], dir: &Path, depth: usize) -> Option<bool> {
-    let shell_of = |word: &str| SHELLS.into_iter().find(|shell| Path::new(word).ends_with(shell));
     let mut operands =
         words.iter().copied().filter(|word| *word != "exec" && !word.starts_with('-') && !word.contains('='));
     let program = operands.next()?;
-    let name = if shell_of(program).is_some() { operands.next()? } else { program.contains('/').then_some(program)? };
+    let name = if is_common_shell(program) { operands.next()? } else { program.contains('/').then_some(program)? };
     let path = dir.join(name.trim_matches(['"', '\'']));
     path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES)?;
     let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let script = io::read_to_string(File::from(file).take(MAX_SCRIPT_BYTES)).ok()?;
-    let interpreter = || script.strip_prefix("#!")?.lines().next()?.split_whitespace().find_map(shell_of);
-    Some(script_ends_in_background(&script, shell_of(program).or_else(interpreter)?, dir, depth.checked_sub(1)?))
+    let shell = if is_common_shell(program) {
+        program
+    } else {
+        script.strip_prefix("#!")?.lines().next()?.split_whitespace().find(|word| is_common_shell(word))?
+    };
+    Some(script_ends_in_background(&script, shell, dir, depth.checked_sub(1)?))
 }
 
 fn is_dash(shell: &str) -> bool {
     shell == "dash" || Path::new("/bin").join(shell).canonicalize().is_ok_and(|program| program.ends_with("dash"))
 }
 
-/// Dash reads `&>` as `&` and `>`.
-fn is_last_in_background(script: &str, is_dash: bool) -> bool {
-    let tokens = tokens_of(script);
-    let mut is_in_background = false;
-    for (at, token) in tokens.iter().enumerate() {
-        let (before, after) = (at.checked_sub(1).map(|before| tokens[before]), tokens.get(at + 1).copied());
-        let is_of_redirection = is_redirection(token)
-            || before.is_some_and(is_redirection)
-            || after.is_some_and(is_redirection) && token.bytes().all(|byte| byte.is_ascii_digit());
-        match *token {
-            "&" => is_in_background = true,
-            "&>" | "&>>" if is_dash => is_in_background = true,
-            ";" | "\n" | ")" => {}
-            _ if is_of_redirection || CLOSING_WORDS.contains(token) => {}
-            _ => is_in_background = false,
-        }
-    }
-    is_in_background
-}
-
-fn is_redirection(token: &str) -> bool {
-    token.trim_start_matches('&').starts_with(['<', '>'])
-}
-
-/// Splits a script into words and operators, without its comments.
-fn tokens_of(script: &str) -> Vec<&str> {
-    const OPERATORS: [&str; 17] =
-        ["&>>", "&>", "&&", ">&", "<&", "|&", ";&", ">>", ">|", "&", "|", ";", "<", ">", "(", ")", "\n"];
-    let mut tokens = Vec::new();
-    let mut rest = script.trim_start_matches([' ', '\t']);
-    while !rest.is_empty() {
-        let length = match OPERATORS.iter().find(|operator| rest.starts_with(**operator)) {
-            Some(operator) => operator.len(),
-            None if rest.starts_with('#') => rest.find('\n').unwrap_or(rest.len()),
-            None => length_of_word(rest),
+/// Goes back from the end of a script, past all tokens that start nothing.
+fn is_last_in_background(mut tokens: &[&str], is_dash: bool) -> bool {
+    loop {
+        tokens = match tokens {
+            [.., "&"] => return true,
+            // Dash reads `&>` as `&` and `>`.
+            [.., "&>" | "&>>", _] if is_dash => return true,
+            [before @ .., ";" | "\n" | ")" | "}" | "done" | "fi" | "esac"] => before,
+            [before @ .., operator, _file] if operator.trim_prefix('&').starts_with(['<', '>']) => before,
+            [before @ .., descriptor] if descriptor.parse::<u32>().is_ok() => before,
+            _ => return false,
         };
-        if !rest.starts_with('#') {
-            tokens.push(&rest[..length]);
-        }
-        rest = rest[length..].trim_start_matches([' ', '\t']);
     }
-    tokens
-}
-
-fn length_of_word(text: &str) -> usize {
-    let mut quote = None;
-    let mut signs = text.char_indices();
-    while let Some((at, sign)) = signs.next() {
-        match (quote, sign) {
-            (Some(open), _) if open == sign => quote = None,
-            (None | Some('"'), '\\') => _ = signs.next(),
-            (None, '\'' | '"') => quote = Some(sign),
-            (None, _) if " \t\n&|;<>()".contains(sign) => return at,
-            _ => {}
-        }
-    }
-    text.len()
 }
 
 #[cfg(test)]
@@ -132,13 +88,15 @@ mod tests {
             "(work a &)",
             "for n in 1 2; do work $n & done >all 2>&1",
             "if true; then { work & }; fi",
+            "{ work & } 2>&1 >all",
+            "work <<END &\nit's text\nEND\n",
         ] {
-            assert!(is_last_in_background(script, false), "{script}");
+            assert!(is_last_in_background(&tokens(script), false), "{script}");
         }
         for script in
             ["work & wait", "server & test 2>&1", "a && b", "echo '&' \\& \"\\\"&\"", "test # &", "a |& b", ""]
         {
-            assert!(!is_last_in_background(script, true), "{script}");
+            assert!(!is_last_in_background(&tokens(script), true), "{script}");
         }
     }
 
@@ -157,7 +115,8 @@ mod tests {
     #[test]
     fn redirection_of_bash_starts_the_command_in_the_background_only_in_dash() {
         for script in ["work &> log", "server & work &>>'my log'"] {
-            assert!(is_last_in_background(script, true) && !is_last_in_background(script, false), "{script}");
+            let tokens = tokens(script);
+            assert!(is_last_in_background(&tokens, true) && !is_last_in_background(&tokens, false), "{script}");
         }
     }
 }

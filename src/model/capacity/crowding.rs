@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::job::Job;
 use crate::load::NodeLoad;
 use crate::member::NodeInfo;
+use crate::shell::possible_commands;
 use crate::work::PYTHON_WORKERS;
 
 /// The maximum number of memory gates of one node.
@@ -56,9 +57,11 @@ impl Program {
 }
 
 /// Hashes what a shell text runs, without the arguments: `cd` and `fit.py` in `cd a && python3 -u fit.py 7`. This is a heuristic.
+///
+/// Nodes store and gossip the hash, so the next release must split the text in the same way.
 pub fn hash_of_scripts(text: &str) -> u32 {
     let mut hash = crc32fast::Hasher::new();
-    for command in text.split(['&', ';', '|', '\n']) {
+    for command in possible_commands(text) {
         let words = command.split_whitespace().filter(|word| !word.starts_with('-') && !word.contains('='));
         // Numbers at the end belong to a version or a sample, as in `python3.12` and `job.7`.
         let mut names = words

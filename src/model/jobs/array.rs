@@ -31,6 +31,7 @@ use super::state::JobState;
 use crate::id::ObjectId;
 use crate::time::Timestamp;
 use crate::unknown::Extensible;
+pub(crate) use placeholders::input_placeholder_at;
 use placeholders::texts_of_whole_job;
 pub use placeholders::{
     COLUMN_PREFIX, column_placeholder, columns_in, differs_between_tasks, fill_text, has_placeholder, task_spec,

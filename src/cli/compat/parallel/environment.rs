@@ -12,6 +12,7 @@ use std::path::Path;
 
 use flockwork_io::procfs;
 use flockwork_model::array::{has_placeholder, with_literal_braces};
+use flockwork_model::shell::{ShellKind, name_of};
 use flockwork_model::spec::{MAX_SPEC_BYTES, SUBMITTER_VARIABLES};
 use rustix::fs::Mode;
 
@@ -70,11 +71,6 @@ const OF_TERMINAL: &str = "\
     VSCODE_* GIT_ASKPASS WSL_INTEROP WINDOWID WINDOWPATH SHELL_SESSION_ID SESSION_MANAGER DESKTOP_* GIO_LAUNCHED_* \
     I3SOCK SWAYSOCK XDG_ACTIVATION_TOKEN XDG_SEAT* XDG_SESSION_* XDG_VTNR KRB5CCNAME MOTD_SHOWN SUDO_COMMAND \
     INVOCATION_ID JOURNAL_STREAM MANAGERPID SYSTEMD_EXEC_PID";
-
-/// Shells with the syntax of `sh`.
-const POSIX_SHELLS: [&str; 9] = ["ash", "bash", "dash", "ksh", "ksh93", "mksh", "sh", "yash", "zsh"];
-
-const OTHER_SHELLS: [&str; 3] = ["csh", "fish", "tcsh"];
 
 /// The most bytes of all variables. The rest of a spec is for commands and their input.
 const MAX_ENVIRONMENT_BYTES: usize = MAX_SPEC_BYTES / 2;
@@ -140,7 +136,7 @@ impl Environment {
     }
 
     pub(super) fn has_posix_shell(&self) -> bool {
-        POSIX_SHELLS.contains(&file_name(&self.shell))
+        matches!(ShellKind::of(&self.shell), Some(ShellKind::Common | ShellKind::Rare))
     }
 
     fn add(&mut self, name: String, value: Vec<u8>) {
@@ -160,7 +156,7 @@ impl Environment {
         };
         // The semicolon keeps the line ends at the end of a value.
         let restore = match function {
-            Some(function) if file_name(&self.shell) == "bash" && is_name(function, "_-.:") => {
+            Some(function) if name_of(&self.shell) == "bash" && is_name(function, "_-.:") => {
                 format!("eval \"{function} {decoded}\"; export -f {function}")
             }
             None if self.has_posix_shell() && is_name(&name, "_") => {
@@ -222,10 +218,6 @@ fn escaped(value: &[u8]) -> String {
     value.iter().map(text_of).collect()
 }
 
-fn file_name(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
-}
-
 /// Returns `PARALLEL_SHELL`, else the shell that has started this process, else `SHELL`.
 fn shell() -> String {
     let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
@@ -238,8 +230,8 @@ fn parent_shell() -> Option<String> {
         let words = procfs::read(process, "cmdline")?;
         let program = words.split('\0').next()?;
         // The name of a login shell begins with a dash.
-        let name = file_name(program).trim_start_matches('-');
-        POSIX_SHELLS.into_iter().chain(OTHER_SHELLS).find(|shell| *shell == name)
+        let name = name_of(program).trim_start_matches('-');
+        ShellKind::of(name).and(Some(name.to_owned()))
     })?;
     let path = std::env::var("PATH").ok()?;
     path.split(':').map(|dir| format!("{dir}/{name}")).find(|file| file.starts_with('/') && Path::new(file).is_file())

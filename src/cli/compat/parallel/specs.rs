@@ -10,6 +10,7 @@ use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork_model::crowding::GATE_VARIABLE;
 use flockwork_model::file::FileRef;
 use flockwork_model::notes::OptionNames;
+use flockwork_model::shell;
 use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec};
 
 use super::environment::{Environment, may_hold_function, umask};
@@ -335,16 +336,12 @@ fn program_of(command: &[String]) -> Option<&str> {
 /// The words of a shell line that may name its input files. The target of a redirection is none.
 fn paths_in(line: &str) -> impl Iterator<Item = &Path> {
     let parts = line.split('>').enumerate();
-    let words = parts.flat_map(|(at, part)| {
-        let words = part.split([' ', '\t', '\n', '<', '=', ';', '&', '|', '(', ')', '"', '\'']);
-        words.filter(|word| !word.is_empty()).skip(at.min(1))
-    });
-    words.map(Path::new)
+    parts.flat_map(|(at, part)| shell::possible_values(part).skip(at.min(1))).map(Path::new)
 }
 
 /// The paths that the words of a command may name, also those with spaces.
 pub(super) fn named_paths(command: &[String]) -> Vec<PathBuf> {
-    let words = shlex::split(&command.join(" ")).into_iter().flatten().chain(command.iter().cloned());
+    let words = shell::words(&command.join(" ")).into_iter().chain(command.iter().cloned());
     let with_spaces = words.filter(|word| word.contains(' ')).map(PathBuf::from);
     command.iter().flat_map(|text| paths_in(text)).map(Path::to_owned).chain(with_spaces).collect()
 }

@@ -7,14 +7,13 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use flockwork_model::file::{check_path, plain_path};
+use flockwork_model::shell::{ShellKind, possible_commands, possible_words};
 
 use super::shell::{Shell, head_of, name_of, text_of};
 use crate::output::error::Failure;
 
 /// Later words of one command are data.
 const MAX_WORDS: usize = 200;
-
-const SHELLS: [&str; 8] = ["ash", "bash", "csh", "dash", "fish", "ksh", "sh", "zsh"];
 
 /// Words after which the program of a command is still to come.
 const PREFIXES: &str = "! { do elif else if then until while command env exec nice nohup stdbuf time timeout xargs";
@@ -132,9 +131,8 @@ impl Needs {
 
 impl Findings {
     fn add_line(&mut self, shell: &Shell, line: &str) {
-        for command in line.split([';', '&', '|', '\n', '(', ')', '`']) {
-            let words = command.split([' ', '\t', '"', '\'', '<', '>']).filter(|word| !word.is_empty());
-            self.add_command(shell, &words.collect::<Vec<_>>());
+        for command in line.split(['(', ')', '`']).flat_map(possible_commands) {
+            self.add_command(shell, &Vec::from_iter(possible_words(command)));
         }
     }
 
@@ -148,7 +146,7 @@ impl Findings {
         for (at, word) in words.iter().copied().enumerate().take(MAX_WORDS) {
             let (name, rest) = (name_of(Path::new(word)), &words[at + 1..]);
             let starts = Some(at) == start;
-            if SHELLS.contains(&name) {
+            if ShellKind::of(name).is_some() {
                 let mut options = rest.iter().take_while(|word| word.starts_with('-'));
                 // The arguments of a line may be a further command, as with `exec "$@"`.
                 if let Some(at) = options.position(|option| !option.starts_with("--") && option.contains('c')) {

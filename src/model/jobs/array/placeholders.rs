@@ -41,7 +41,7 @@ pub fn path_parts_in(text: &str) -> impl Iterator<Item = (usize, &'static str)> 
 }
 
 /// Returns the placeholder that begins at `at`, if it stands for the input or a part of it.
-pub(super) fn input_placeholder_at(text: &str, at: usize) -> Option<&str> {
+pub(crate) fn input_placeholder_at(text: &str, at: usize) -> Option<&str> {
     let rest = &text[at..];
     if rest.starts_with("{}") || rest.starts_with(COLUMN_PREFIX) {
         return Some(&rest[..=rest.find('}')?]);

@@ -11,35 +11,19 @@
 //! - A placeholder stays if all its values are plain words. So such jobs keep their keys, and `$(({} + 1))` works.
 //! - The command is rewritten before it is stored, and a second rewriting changes nothing. A node runs it as it is stored.
 
-use super::placeholders::{input_placeholder_at, input_placeholders_in};
+use super::placeholders::input_placeholders_in;
 use super::written_line::{MARK, argument_for};
 use super::{COLUMN_PREFIX, fill_text};
+use crate::shell::{Piece, Within, pieces, scripts_in};
 use crate::spec::Spec;
 
 /// Holds the number of a task of `flockwork parallel`. The lines of such an array are commands, which have their quotes.
 pub const PARALLEL_NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
 
-pub const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "mksh", "zsh"];
-
 /// Whether a shell would read the text as anything but one word.
 pub(super) fn has_shell_characters(text: &str) -> bool {
     text.is_empty()
         || text.chars().any(|char| char.is_ascii() && !char.is_ascii_alphanumeric() && !"_-+./:=@%,".contains(char))
-}
-
-/// Returns the name of each shell in a command that has the option `-c`, with the position of its script.
-pub fn scripts_in(command: &[String]) -> impl Iterator<Item = (&str, usize)> {
-    command.iter().enumerate().filter_map(|(at, word)| {
-        let shell = word.rsplit('/').next().filter(|name| SHELLS.contains(name))?;
-        let (mut next, mut has_script) = (at + 1, false);
-        while let Some(option) = command.get(next)?.strip_prefix(['-', '+']) {
-            let is_long = option.starts_with('-');
-            has_script |= !is_long && option.contains('c');
-            let has_value = if is_long { option.ends_with("file") } else { option.contains(['o', 'O']) };
-            next += 1 + usize::from(has_value);
-        }
-        has_script.then_some((shell, next))
-    })
 }
 
 /// Rewrites the command of a spec for its lines, if it is an array.
@@ -60,8 +44,8 @@ pub fn quote_lines(spec: &mut Spec) -> Result<(), String> {
 /// A value cannot stay text at the place of its placeholder, or is probably meant as several words.
 pub fn quote_placeholders(command: &mut Vec<String>, lines: &[&str], is_cached: bool) -> Result<(), String> {
     // From the last script to the first, so that the new words move no script that is still to do.
-    let positions: Vec<usize> = scripts_in(command).map(|(_, at)| at).collect();
-    for at in positions.into_iter().rev() {
+    let scripts: Vec<_> = scripts_in(command).map(|(shell, at)| (shell.to_owned(), at)).collect();
+    for (shell, at) in scripts.into_iter().rev() {
         let words = words_of(&command[at], lines);
         if words.is_empty() {
             continue;
@@ -75,7 +59,6 @@ pub fn quote_placeholders(command: &mut Vec<String>, lines: &[&str], is_cached: 
         script += &with_variables(&command[at], &words)?;
         // The word after the script is `$0`, unless it ends the `-exec` of find.
         if command.get(at + 1).is_none_or(|name| name == ";") {
-            let shell = scripts_in(command).find(|(_, own)| *own == at).map_or("sh", |(shell, _)| shell).to_owned();
             command.insert(at + 1, shell);
         }
         command[at] = script;
@@ -94,10 +77,6 @@ struct Word {
 }
 
 impl Word {
-    fn expansion(&self) -> String {
-        format!("${{{}?}}", self.variable)
-    }
-
     /// The placeholder as the user has written it.
     fn shown(&self) -> String {
         self.placeholder.replace(COLUMN_PREFIX, "{")
@@ -143,68 +122,6 @@ fn looks_like_options(text: &str) -> bool {
     words.len() > 1 && (is_option(words[0], "-") || words.iter().any(|word| is_option(word, "--")))
 }
 
-/// A part of a shell line that has its own rules for quotes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Within {
-    SingleQuotes,
-    /// `$'...'`, in which a backslash escapes.
-    DollarQuotes,
-    DoubleQuotes,
-    Backticks,
-    Parentheses,
-    Arithmetic,
-    Comment,
-}
-
-/// A here-document that was announced by `<<`. Its text begins on the next line.
-#[derive(Debug)]
-struct HereDocument {
-    /// The line that ends the text.
-    end: String,
-    /// With quotes in the word after `<<`, the shell replaces no variables.
-    is_quoted: bool,
-}
-
-impl HereDocument {
-    /// Reads the word at the beginning of `text`, which follows `<<`.
-    fn announced_by(text: &str) -> Self {
-        let text = text.strip_prefix('-').unwrap_or(text).trim_start_matches([' ', '\t']);
-        let word = text.split(|char: char| char.is_whitespace() || ";&|<>()".contains(char)).next().unwrap_or_default();
-        let end = word.replace(['\'', '"', '\\'], "");
-        Self { is_quoted: end != word, end }
-    }
-
-    /// Moves the text and its last line from `rest` to `filled`.
-    fn fill(&self, rest: &mut &str, filled: &mut String, words: &[Word]) -> Result<(), String> {
-        for line in rest.split_inclusive('\n') {
-            // In a command within the text, the variable would need quotes.
-            let has_command = line.contains("$(") || line.contains('`');
-            let mut copied = 0;
-            for (at, _) in line.match_indices('{') {
-                let Some(word) = word_at(line, at, words) else { continue };
-                if self.is_quoted || has_command {
-                    return Err(word.cannot_stay_text("in this here-document"));
-                }
-                filled.push_str(&line[copied..at]);
-                escape_last(filled);
-                filled.push_str(&word.expansion());
-                copied = at + word.placeholder.len();
-            }
-            filled.push_str(&line[copied..]);
-            *rest = &rest[line.len()..];
-            if line.trim_start_matches('\t').trim_end_matches('\n') == self.end {
-                break;
-            }
-        }
-        Ok(())
-    }
-}
-
-fn word_at<'a>(text: &str, at: usize, words: &'a [Word]) -> Option<&'a Word> {
-    let placeholder = input_placeholder_at(text, at)?;
-    words.iter().find(|word| word.placeholder == placeholder)
-}
-
 /// Keeps a `\` or `$` at the end of the text from changing the variable that follows.
 fn escape_last(filled: &mut String) {
     let is_escaping = |text: &str| (text.len() - text.trim_end_matches('\\').len()) % 2 == 1;
@@ -213,20 +130,18 @@ fn escape_last(filled: &mut String) {
     }
 }
 
-/// Appends the variable of a word, with the quotes that it needs within the `open` parts.
-fn push_variable(filled: &mut String, word: &Word, open: &[Within]) -> Result<(), String> {
-    if open.contains(&Within::Arithmetic) {
-        return Err(word.cannot_stay_text("in $((...))"));
-    }
-    let within = open.last().copied();
+/// Appends the variable of a word, with the quotes that it needs `within` a part of the script.
+fn push_variable(filled: &mut String, word: &Word, within: Option<Within>) -> Result<(), String> {
     if within != Some(Within::SingleQuotes) {
         escape_last(filled);
     }
     let (before, after) = match within {
         Some(Within::SingleQuotes) => ("'\"", "\"'"),
         Some(Within::DollarQuotes) => ("'\"", "\"$'"),
-        Some(Within::DoubleQuotes | Within::Comment) => ("", ""),
-        Some(Within::Backticks | Within::Parentheses | Within::Arithmetic) | None => {
+        Some(Within::DoubleQuotes | Within::Comment | Within::HereDocument { takes_variables: true }) => ("", ""),
+        Some(Within::HereDocument { .. }) => return Err(word.cannot_stay_text("in this here-document")),
+        Some(Within::Arithmetic) => return Err(word.cannot_stay_text("in $((...))")),
+        Some(Within::Backticks | Within::Parentheses) | None => {
             // Quotes, a prefix as in `--flags={}`, and `$(echo {})` each say what the user means.
             let is_bare = filled.ends_with([' ', '\t']) && !filled.ends_with("$(echo ");
             if let Some(options) = word.options.as_ref().filter(|_| is_bare) {
@@ -238,60 +153,17 @@ fn push_variable(filled: &mut String, word: &Word, open: &[Within]) -> Result<()
             ("\"", "\"")
         }
     };
-    filled.extend([before, &word.expansion(), after]);
+    filled.extend([before, "${", &word.variable, "?}", after]);
     Ok(())
 }
 
 /// Replaces the placeholder of each word by its variable.
 fn with_variables(script: &str, words: &[Word]) -> Result<String, String> {
-    let (mut filled, mut open, mut rest) = (String::new(), Vec::new(), script);
-    let mut documents: Vec<HereDocument> = Vec::new();
-    while let Some(next) = rest.chars().next() {
-        let (at, within) = (script.len() - rest.len(), open.last().copied());
-        if let Some(placeholder) = input_placeholder_at(script, at) {
-            match word_at(script, at, words) {
-                Some(word) => push_variable(&mut filled, word, &open)?,
-                None => filled.push_str(placeholder),
-            }
-            rest = &rest[placeholder.len()..];
-            continue;
-        }
-        let mut length = next.len_utf8();
-        match (within, next) {
-            (Some(Within::SingleQuotes | Within::DollarQuotes), '\'')
-            | (Some(Within::Comment), '\n')
-            | (Some(Within::DoubleQuotes), '"')
-            | (Some(Within::Backticks), '`')
-            | (Some(Within::Parentheses | Within::Arithmetic), ')') => drop(open.pop()),
-            (Some(Within::SingleQuotes | Within::Comment), _) => {}
-            // Nodes replace a placeholder also after a backslash.
-            (_, '\\') if input_placeholder_at(script, at + 1).is_some() => {}
-            (_, '\\') => length += rest[1..].chars().next().map_or(0, char::len_utf8),
-            (Some(Within::DollarQuotes), _) => {}
-            (_, '`') => open.push(Within::Backticks),
-            (_, '$') if rest.starts_with("$(") => {
-                open.push(if rest.starts_with("$((") { Within::Arithmetic } else { Within::Parentheses });
-                length = 2;
-            }
-            (Some(Within::DoubleQuotes), _) => {}
-            (_, '$') if rest.starts_with("$'") => {
-                open.push(Within::DollarQuotes);
-                length = 2;
-            }
-            (_, '\'') => open.push(Within::SingleQuotes),
-            (_, '"') => open.push(Within::DoubleQuotes),
-            (_, '(') => open.push(Within::Parentheses),
-            (_, '#') if filled.is_empty() || filled.ends_with([' ', '\t', '\n', ';']) => open.push(Within::Comment),
-            (_, '<') if rest.starts_with("<<") && !open.contains(&Within::Arithmetic) => {
-                length = rest.len() - rest.trim_start_matches('<').len();
-                documents.extend((length == 2).then(|| HereDocument::announced_by(&rest[length..])));
-            }
-            _ => {}
-        }
-        filled.push_str(&rest[..length]);
-        rest = &rest[length..];
-        if next == '\n' && !matches!(within, Some(Within::SingleQuotes | Within::DollarQuotes | Within::DoubleQuotes)) {
-            documents.drain(..).try_for_each(|document| document.fill(&mut rest, &mut filled, words))?;
+    let mut filled = String::new();
+    for Piece { text, within, .. } in pieces(script) {
+        match words.iter().find(|word| word.placeholder == text) {
+            Some(word) => push_variable(&mut filled, word, within)?,
+            None => filled.push_str(text),
         }
     }
     Ok(filled)
@@ -312,6 +184,22 @@ mod tests {
         assert_eq!(command, once);
         let task = task_spec(&Spec { command, ..Spec::default() }, 1, lines[0]);
         command_for_key(&task).unwrap_or(task.command)
+    }
+
+    /// The rewritten script is part of keys, so these bytes must stay in every release. `@` stands for the variable.
+    #[test]
+    fn variable_gets_the_quotes_that_its_place_needs() {
+        for (script, expected) in [
+            ("(a {}) `b {}` $(c {})", Some(r#"(a "@") `b "@"` $(c "@")"#)),
+            (r#"a '{}' "{}" $'{}'"#, Some(r#"a ''"@"'' "@" $''"@"$''"#)),
+            (r"a \{} ${} # it's {}", Some(r#"a \\"@" \$"@" # it's @"#)),
+            ("a <<E {}\n'{}'\nE\nb {}", Some("a <<E \"@\"\n'@'\nE\nb \"@\"")),
+            ("a <<'E'\n{}\nE", None),
+            ("a $(({} + 1))", None),
+        ] {
+            let filled = with_variables(script, &words_of(script, &["a b"])).ok();
+            assert_eq!(filled, expected.map(|text| text.replace('@', "${flockwork_word_0?}")), "{script}");
+        }
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! The line is only for reading. `"{}"` and `{}` are rewritten alike, so both are shown without quotes.
 
-use super::shell_line::SHELLS;
 use super::written_line::MARK;
+use crate::shell::is_common_shell;
 
 /// What the rewriting puts before and after a variable, with the longest first.
 const ADDED_QUOTES: [(&str, &str); 4] = [("'\"", "\"'"), ("'\"", "\"$'"), ("\"", "\""), ("", "")];
@@ -32,7 +32,7 @@ pub(crate) fn as_typed(command: &[impl std::borrow::Borrow<str>], max_bytes: usi
         line += &rest[after.len()..];
     }
     // The rewriting adds the name of the shell as `$0` if the user gave none.
-    if !own_arguments.is_empty() || !SHELLS.contains(&name) {
+    if !own_arguments.is_empty() || name.contains('/') || !is_common_shell(name) {
         line = line + " " + name;
     }
     Some(own_arguments.iter().fold(line, |line, word| line + " " + word.borrow()))

@@ -13,6 +13,7 @@ use crate::attempt::Exit;
 use crate::file::{check_path, plain_path};
 use crate::job::Job;
 use crate::jobs::spec::MAX_NAME_BYTES;
+use crate::shell;
 use crate::spec::{CwdOrigin, Driver, InvalidField, SEARCH_PATH_VARIABLES, Spec};
 use crate::unknown::UnknownFields;
 
@@ -100,11 +101,16 @@ pub fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
 /// Returns the path of the script with which a command begins, as in `./notify.sh` and `python3 notify.py`.
 pub fn script_of(command: &str) -> Option<String> {
     let is_interpreter = |word: &str| word.starts_with("python") || INTERPRETERS.contains(&word);
-    let words = command
-        .split([' ', '\t', '\n', ';', '&', '|', '<', '>'])
-        .filter(|word| !word.is_empty() && !word.contains('='));
-    let (at, word) = words.enumerate().find(|(_, word)| !word.starts_with('-') && !is_interpreter(word))?;
-    (at > 0 || word.contains('/')).then(|| plain_path(word.trim_matches(['"', '\''])))
+    let mut words = shell::words(command);
+    let script_of_shell = shell::scripts_in(&words).next();
+    if let Some((_, at)) = script_of_shell {
+        words.splice(at..=at, shell::words(&words[at]));
+    }
+    // The code after `python -c` may have a `=` too.
+    let is_assignment = |word: &str| word.split_once('=').is_some_and(|(name, _)| !name.contains(' '));
+    let mut words = words.iter().filter(|word| !is_assignment(word)).enumerate();
+    let (at, word) = words.find(|(_, word)| !word.starts_with('-') && !is_interpreter(word))?;
+    (at > 0 || word.contains('/')).then(|| plain_path(word))
 }
 
 /// Returns the fields that a hook takes from a job or an array.
@@ -190,6 +196,20 @@ mod tests {
 
     fn spec(fields: Value) -> Spec {
         serde_json::from_value(fields).unwrap()
+    }
+
+    #[test]
+    fn script_is_the_first_word_after_the_interpreters() {
+        for (command, script) in [
+            ("./notify.sh>log", Some("notify.sh")),
+            ("DAY=$(date) TO='a b' python3 -u notify.py", Some("notify.py")),
+            ("'./my scripts/notify.sh' a", Some("my scripts/notify.sh")),
+            ("sh -c 'TO=a ./notify.sh b'", Some("notify.sh")),
+            ("curl -d @a/b", None),
+        ] {
+            assert_eq!(script_of(command).as_deref(), script, "{command}");
+        }
+        assert_ne!(script_of("python3 -c 'import a; a.b(c=1)' data.csv").as_deref(), Some("data.csv"));
     }
 
     #[test]
