@@ -1,6 +1,6 @@
 """Describes the current directory for the nodes, and finds out whether a command needs it.
 
-The rules are those of `src/cli/submit/current_dir.rs`, and the values those of `src/io/os/directory_id.rs`.
+The rules are those of `src/run/submit/current_dir.rs`, and the values those of `src/io/os/directory_id.rs`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes fetched files, links and directories below one directory, as `src/cli/jobs/fetch/destination.rs` does.
+"""Writes fetched files, links and directories below one directory, as `src/workspace/fetch/destination.rs` does.
 
 - Only the named paths change. A file appears under its name when it is complete.
 - No link below the directory is followed.

@@ -1,7 +1,7 @@
-"""Keeps `Job.fetch` from overwriting local edits, by the rule of `src/cli/jobs/fetch/placing.rs`.
+"""Keeps `Job.fetch` from overwriting local edits, by the rule of `src/workspace/fetch/placing.rs`.
 
 A file is an edit if it is newer than the submit, and its content came from no fetch. Both clients note what they
-write in one ledger, whose format `src/cli/submit/input_files/ledger.rs` defines.
+write in one ledger, whose format `src/workspace/input_files/ledger.rs` defines.
 """
 
 from __future__ import annotations

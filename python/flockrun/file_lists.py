@@ -1,4 +1,4 @@
-"""Checks, selects and merges the lists of files that jobs have left, by the rules of `src/cli/jobs/fetch.rs`."""
+"""Checks, selects and merges the lists of files that jobs have left, by the rules of `src/workspace/fetch/mod.rs`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Asks Git which files below a directory it ignores or tracks, as `src/cli/submit/input_files/git.rs` does."""
+"""Asks Git which files below a directory it ignores or tracks, as `src/workspace/input_files/git.rs` does."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Store = Callable[["AsyncClient"], Awaitable[StoredFile]]
 
-# In seconds, as in `src/cli/submit/input_files/leases.rs`.
+# In seconds, as in `src/workspace/input_files/leases.rs`.
 SHORT_LEASE = 25
 RENEWAL_TIMEOUT = 600
 RELEASE_TIMEOUT = 2

@@ -1,6 +1,6 @@
 """Measures how far the clock of a node is ahead, so that a time of the node can be compared with that of a local file.
 
-The clock of a laptop can be minutes behind after a suspend. `src/cli/client/node_clock.rs` measures in the same way.
+The clock of a laptop can be minutes behind after a suspend. `src/client/http/node_clock.rs` measures in the same way.
 """
 
 from __future__ import annotations

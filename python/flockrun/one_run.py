@@ -1,4 +1,4 @@
-"""`OneRun` gives a reader the standard output of one attempt, as `src/cli/jobs/logs/one_run.rs` does for a pipe."""
+"""`OneRun` gives a reader the standard output of one attempt, as `src/run/logs/one_run.rs` does for a pipe."""
 
 from __future__ import annotations
 

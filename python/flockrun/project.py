@@ -203,7 +203,7 @@ class Project:
 
     @functools.cached_property
     def _facts(self) -> set[bytes]:
-        """The hashes of the facts that `--sync` has noted (`src/cli/submit/input_files/ledger.rs`)."""
+        """The hashes of the facts that `--sync` has noted (`src/workspace/input_files/ledger.rs`)."""
         ledger, records = _notes(self.root, ".ledger"), b""
         with contextlib.suppress(OSError):
             records = ledger.read_bytes() if ledger else b""
@@ -291,7 +291,7 @@ def _stamp_of(path: Path) -> list[int]:
 
 
 def _collected(root: Path) -> set[str]:
-    """Returns the files that are still as flockwork wrote them (`src/cli/submit/input_files/written.rs`)."""
+    """Returns the files that are still as flockwork wrote them (`src/workspace/input_files/written.rs`)."""
     notes, names = _notes(root, ".written"), set()
     with contextlib.suppress(OSError):
         for line in notes.read_bytes().splitlines() if notes else []:

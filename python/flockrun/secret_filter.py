@@ -1,4 +1,4 @@
-"""Decides about the files of a project that may be secret, as `src/cli/submit/input_files/secrets.rs` does."""
+"""Decides about the files of a project that may be secret, as `src/workspace/input_files/secrets.rs` does."""
 
 from __future__ import annotations
 

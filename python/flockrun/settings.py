@@ -1,4 +1,4 @@
-"""Finds the token and the addresses of the nodes, by the rules of the command line (`src/cli/settings`).
+"""Finds the token and the addresses of the nodes, by the rules of the command line (`src/client/settings`).
 
 - The token is the argument, else FLOCKWORK_TOKEN, else that of the last login.
 - The addresses are the argument, else FLOCKWORK_ADDR, else those of the settings file, else those of the token.

@@ -1,4 +1,4 @@
-"""Finds lines of `.flockworkignore` that miss their path, as `src/cli/submit/input_files/untidy_lines.rs` does."""
+"""Finds lines of `.flockworkignore` that miss their path, as `src/workspace/input_files/untidy_lines.rs` does."""
 
 from __future__ import annotations
 

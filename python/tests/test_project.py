@@ -112,7 +112,7 @@ def test_lists_of_names_are_those_of_the_program() -> None:
     model = "model/stored/local_names.rs"
     assert names_in("model/file.rs", "MARKERS") == ignore_rules.MARKERS
     directories = [f"{name}/" for name in names_in(model, "ENVIRONMENTS") + names_in(model, "CACHES")]
-    trash = names_in("cli/jobs/fetch/destination.rs", "TRASH")
+    trash = names_in("workspace/input_files/temporary_names.rs", "TRASH")
     assert names_in(model, "VERSION_CONTROL") + trash + directories == ignore_rules.USUALLY_LOCAL
 
 

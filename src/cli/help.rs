@@ -4,7 +4,7 @@
 //! - Examples and tables have at most 80 columns.
 //! - All other text is one line for each paragraph, because `clap` wraps it to the width of the terminal.
 
-use crate::client::job_list::JOBS_PATH;
+use flockwork_client::http::job_list::JOBS_PATH;
 
 pub(crate) const TOP: &str = "\
 Examples:
@@ -378,26 +378,6 @@ Examples:
 
 Use this for a machine that was stolen. The other nodes close their connections to it, and its jobs run elsewhere. All tokens end, too, because the machine may know them. It also knows the secrets, so the command lists those to replace. To remove a healthy machine, use `drain` and `forget`.";
 
-pub(crate) const TOKEN: &str = "\
-Examples:
-  flockwork token create alice --role submit
-  flockwork token create grafana --role read --for 365days
-  flockwork token ls
-  flockwork token revoke alice              # also cancels her jobs
-
-Roles: `read` sees jobs, nodes and outputs, except the outputs of jobs with a secret. `submit` can also submit jobs, and change its own. `admin` can do everything. On the machine of a node, the OS user who started it needs no token.
-
-On nodes that run as root, jobs of a token with the role `submit` run as an OS user of their own, or as --os-user. On other nodes, all jobs run as the user of the node. Such a job can control the cluster, so `token create` then needs --role.";
-
-pub(crate) const SECRET: &str = "\
-Examples:
-  flockwork secret set DB_PASSWORD < password.txt
-  flockwork run --secret DB_PASSWORD -- ./migrate
-  flockwork secret ls
-  flockwork secret rm DB_PASSWORD
-
-In a terminal, `set` asks for the value and does not show it. All nodes store the secrets, encrypted. No command prints a value, but everyone who may submit jobs can print it in a job. Running jobs keep the old value.";
-
 pub(crate) const EXPORT: &str = "\
 Examples:
   flockwork export jobs.backup            # the cluster continues meanwhile
@@ -488,13 +468,6 @@ Without URL, the command uses OTEL_EXPORTER_OTLP_TRACES_ENDPOINT, which includes
 pub(crate) const VERSION: &str = "\
 Examples:
   flockwork version           # during an upgrade, the nodes differ";
-
-pub(crate) const SLURM: &str = "\
-Examples:
-  flockwork slurm install ~/slurm    # sbatch, srun, squeue, scancel, sacct, ...
-  export PATH=~/slurm:$PATH && sbatch --time=10 --wrap 'echo hello'
-
-Job scripts for Slurm then run on this cluster, and so do submitit, dask-jobqueue and the Slurm executor of Snakemake. Jobs write their output into files, so the machines need a shared directory.";
 
 pub(crate) const COMPLETIONS: &str = "\
 Examples:

@@ -5,6 +5,7 @@
 //! - A row exists only if flockwork has an equivalent.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use flockwork_compat::parallel;
 
 /// Commands that flockwork does not have, and what to use instead.
 const COMMANDS: &[(&[&str], &str)] = &[
@@ -80,7 +81,7 @@ const OPTIONS: &[(&[&str], &[&str], &str)] = &[
 
 /// Returns a hint for a command line that `clap` has rejected, if another tool has that command or option.
 pub(crate) fn hint(command: Option<&str>, refused: &clap::Error) -> Option<String> {
-    if let Some(refusal) = super::parallel::refusal(refused).filter(|_| command == Some("parallel")) {
+    if let Some(refusal) = parallel::refusal(refused).filter(|_| command == Some("parallel")) {
         return Some(refusal);
     }
     let context = |kind| match refused.get(kind) {

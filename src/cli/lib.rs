@@ -7,67 +7,61 @@
 //!
 //! - Results go to standard output, notes and errors to standard error.
 //! - `-o` chooses the format of every result.
-//! - The exit code says who can correct a failure (see [`output::error`]).
+//! - The exit code says who can correct a failure (see [`flockwork_client::output::error`]).
 //! - Output to a pipe has neither colours nor progress bars.
 #![allow(clippy::disallowed_methods, reason = "the command line owns its clock, its tasks and its random numbers")]
 
-mod access;
-mod add;
-mod client;
-mod cluster;
 mod command_groups;
-mod compat;
 mod help;
-mod job_names;
+mod hints;
 mod jobs;
-mod json;
-mod local;
 mod manual;
-mod node;
-mod output;
-mod pod;
-mod session;
-mod settings;
 mod short_help;
-mod submit;
-mod tunnels;
 
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use flockwork_client::jobs::notes;
+use flockwork_client::output::error::{error_text, print_failure, value_error_text};
+use flockwork_client::output::render;
+use flockwork_client::runtime::block_on;
+use flockwork_client::settings::config::Sources;
+use flockwork_client::settings::hooks::Hooks;
+use flockwork_client::settings::login::Login;
+use flockwork_client::settings::node::NodeFlags;
+use flockwork_client::settings::state::StateFolder;
+use flockwork_compat::slurm::SLURM_HELP;
+use flockwork_compat::{parallel, slurm};
+use flockwork_run::submit::args::SubmitArgs;
+use flockwork_run::submit::run;
+use flockwork_run::tunnels::{exec, port_forward};
+use flockwork_run::{logs, pod, submit};
+use flockwork_setup::access::login::TOKEN_HELP;
+use flockwork_setup::access::secrets::SECRET_HELP;
+use flockwork_setup::access::{invites, login, secrets};
+use flockwork_setup::cluster::{autoscale, cut, merges, nodes, status};
+use flockwork_setup::local::{background_cluster, demo, up};
+use flockwork_setup::node::{options, show_config};
+use flockwork_setup::{access, add, cluster};
+use flockwork_workspace::input_files::{client_project, leases};
+use flockwork_workspace::{fetch, software};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
-use self::access::{invites, login, secrets};
-use self::cluster::{autoscale, cut, merges, nodes, status};
-use self::compat::{hints, parallel, slurm};
-use self::jobs::{
-    backup, cancel_and_retry, events, fetch, logs, queue, results, services, top, traces, trigger, update, usage,
-};
-use self::local::{background_cluster, demo, up};
-use self::node::{options, show_config};
-use self::output::error::print_failure;
-use self::output::render;
-use self::settings::config::Sources;
-use self::settings::login::Login;
-use self::settings::state::StateFolder;
-use self::submit::args::SubmitArgs;
-use self::submit::input_files::client_project;
-use self::submit::run;
-use self::tunnels::{exec, port_forward};
+use self::jobs::{backup, cancel_and_retry, events, queue, results, services, top, traces, trigger, update, usage};
 
 // For `NodeCommands::node`.
-pub use self::add::installer::last_failure;
-pub use self::add::launcher::restart_command;
-pub use self::local::node_process::Announcement;
-pub use self::local::signals::Interrupts;
-pub use self::node::options::{NodeArgs, NodePlan, docker_socket};
-pub use self::output::error::{Failure, Kind, Outcome, exit};
-pub use self::output::render::{OutputForm, Printer, note, printable};
-pub use self::session::Session;
+pub use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+pub use flockwork_client::output::render::{OutputForm, Printer, note, printable};
+pub use flockwork_client::session::Session;
+pub use flockwork_client::signals::interrupts::Interrupts;
+pub use flockwork_setup::add::installer::last_failure;
+pub use flockwork_setup::add::launcher::restart_command;
+pub use flockwork_setup::local::node_process::Announcement;
+pub use flockwork_setup::node::options::{NodeArgs, NodePlan, docker_socket};
 
 const MAX_HELP_COLUMNS: usize = 110;
 
@@ -264,10 +258,10 @@ enum ClusterCommand {
     #[command(after_help = help::REVOKE)]
     Revoke(invites::RevokeArgs),
     /// Let people and programs use the cluster from other machines
-    #[command(subcommand, after_help = help::TOKEN)]
+    #[command(subcommand, after_help = TOKEN_HELP)]
     Token(login::TokenCommand),
     /// Set passwords and keys that jobs get as environment variables
-    #[command(subcommand, after_help = help::SECRET)]
+    #[command(subcommand, after_help = SECRET_HELP)]
     Secret(secrets::SecretCommand),
     /// Use a cluster on other machines
     #[command(after_help = help::LOGIN)]
@@ -286,7 +280,7 @@ enum ClusterCommand {
     ClientProject(client_project::ClientProjectArgs),
     /// Store an environment as --sync does; only the Python package needs this command
     #[command(hide = true)]
-    ClientSoftware(submit::software::ClientSoftwareArgs),
+    ClientSoftware(software::ClientSoftwareArgs),
     /// Simulate a network partition between these nodes and all others
     #[command(after_help = help::CUT)]
     Cut(cut::CutArgs),
@@ -320,7 +314,7 @@ enum LocalCommand {
     #[command(subcommand, after_help = help::POD)]
     Pod(pod::PodCommand),
     /// Use programs that submit work through Slurm
-    #[command(subcommand, after_help = help::SLURM)]
+    #[command(subcommand, after_help = SLURM_HELP)]
     Slurm(slurm::SlurmCommand),
     /// Print the completion script for a shell
     #[command(after_help = help::COMPLETIONS)]
@@ -350,7 +344,7 @@ enum LocalCommand {
 enum ConfigCommand {
     /// Print every setting and its source: flag, environment, file, remembered or default
     #[command(after_help = help::CONFIG)]
-    Show(Box<node::settings::NodeFlags>),
+    Show(Box<NodeFlags>),
 }
 
 /// The commands that need the upper layers. The program passes them in, so this crate is built beside those layers.
@@ -426,20 +420,6 @@ fn start(node_commands: NodeCommands) -> Outcome {
     dispatch(cli, matches, node_commands)
 }
 
-/// Returns the message about wrong arguments, with colours for a terminal.
-fn error_text(error: &clap::Error) -> String {
-    let text = error.render();
-    if render::wants_colour(std::io::stderr().is_terminal()) { text.ansi().to_string() } else { text.to_string() }
-}
-
-/// Returns the message about an invalid value. Rust's messages about invalid numbers do not say what is allowed, so
-/// they are replaced.
-fn value_error_text(error: &clap::Error) -> String {
-    error_text(error)
-        .replace("invalid digit found in string", "it must be a whole number")
-        .replace("number too large to fit in target type", "the number is too large")
-}
-
 /// Returns the matches of the innermost subcommand. They contain the global options as well.
 fn innermost_matches(matches: &ArgMatches) -> &ArgMatches {
     let mut matches = matches;
@@ -456,7 +436,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
         let login = Login::read(&state)?;
         let form = sources.settle("output", cli.output, sources.file.output, OutputForm::default());
         let addresses = sources.addresses(cli.addr.clone(), login.as_ref(), &state);
-        let (hooks, printer) = (submit::hooks::Hooks::of_settings(&sources.file), Printer::new(form.value));
+        let (hooks, printer) = (Hooks::of_settings(&sources.file), Printer::new(form.value));
         Ok((
             Session {
                 addresses,
@@ -499,9 +479,9 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
             };
             let performing = async {
                 let outcome = perform(&session, &command, matches, &sources, node_commands).await;
-                submit::input_files::leases::release_after_failure(&session, &outcome).await;
+                leases::release_after_failure(&session, &outcome).await;
                 let code = outcome?;
-                client::notes::show_withheld(&session).await;
+                notes::show_withheld(&session).await;
                 Ok(code)
             };
             let outcome = block_on(runtime, performing.boxed_local());
@@ -532,17 +512,6 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
         ),
         Command::Local(LocalCommand::PodGuard { .. }) => (node_commands.pod_guard)(),
     }
-}
-
-/// Runs a command in a new runtime.
-fn block_on(mut runtime: tokio::runtime::Builder, command: LocalBoxFuture<'_, Outcome>) -> Outcome {
-    let cannot = |error| Failure::internal(format!("cannot start the runtime: {error}"));
-    let runtime = runtime.enable_all().build().map_err(cannot)?;
-    let outcome = runtime.block_on(command);
-    client::notes::show_rest();
-    // A blocked write to standard output must not keep the program running.
-    runtime.shutdown_background();
-    outcome
 }
 
 /// Returns the future of a command. Each future is boxed, so that the compiler does not merge all into one state machine.
@@ -620,7 +589,7 @@ fn perform<'a>(
         ClusterCommand::Logout => login::logout(session).boxed_local(),
         ClusterCommand::ClientConfig => login::client_config(session).boxed_local(),
         ClusterCommand::ClientProject(args) => client_project::client_project(session, args).boxed_local(),
-        ClusterCommand::ClientSoftware(args) => submit::software::client_software(session, args).boxed_local(),
+        ClusterCommand::ClientSoftware(args) => software::client_software(session, args).boxed_local(),
         ClusterCommand::CurlConfig => login::curl_config(session).boxed_local(),
         ClusterCommand::Cut(args) => cut::cut(session, args).boxed_local(),
         ClusterCommand::Heal(args) => cut::heal(session, *args).boxed_local(),

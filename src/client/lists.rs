@@ -9,9 +9,9 @@ use console::Term;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::error::{Failure, Outcome};
-use super::render::{OutputForm, Printer};
-use crate::client::Client;
+use crate::http::Client;
+use crate::output::error::{Failure, Outcome};
+use crate::output::render::{OutputForm, Printer};
 
 /// How often a list on a terminal is printed again without any change, because the ages in it grow.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(5);
@@ -21,33 +21,33 @@ const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// A list of jobs or nodes.
 #[derive(Debug)]
-pub(crate) struct List {
-    pub(crate) header: Vec<&'static str>,
+pub struct List {
+    pub header: Vec<&'static str>,
     /// The columns of free text, which may be cut.
-    pub(crate) texts: &'static [&'static str],
-    pub(crate) entries: Vec<Entry>,
+    pub texts: &'static [&'static str],
+    pub entries: Vec<Entry>,
 }
 
 /// A job or a node.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub struct Entry {
     /// The id of the job or the node.
-    pub(crate) id: String,
+    pub id: String,
     /// The answer of the node, for the output as JSON.
-    pub(crate) raw: Value,
+    pub raw: Value,
     /// The cells of the table, separated by tabs. One text takes less memory than a text for each cell.
-    pub(crate) row: String,
+    pub row: String,
     /// Differs after a change that `--watch` shows in a pipe. The ages in `row` do not count.
-    pub(crate) state: u64,
+    pub state: u64,
 }
 
 /// Returns the value of [`Entry::state`] for these properties of a job or node.
-pub(crate) fn state_hash(properties: &impl Hash) -> u64 {
+pub fn state_hash(properties: &impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(properties)
 }
 
 impl List {
-    pub(crate) fn print(self, printer: Printer) -> Result<(), Failure> {
+    pub fn print(self, printer: Printer) -> Result<(), Failure> {
         match printer.form {
             OutputForm::Json => {
                 printer.json(&Value::Array(self.entries.into_iter().map(|entry| entry.raw).collect()))?;
@@ -79,11 +79,7 @@ fn print_entries<'a>(printer: Printer, entries: impl Iterator<Item = &'a Entry>)
 
 /// Prints a list again after each change in the cluster, until Ctrl-C. On a terminal, a table replaces the previous one.
 /// Otherwise each new or changed entry is one line.
-pub(crate) async fn watch(
-    client: &Client,
-    form: OutputForm,
-    mut read: impl AsyncFnMut() -> Result<List, Failure>,
-) -> Outcome {
+pub async fn watch(client: &Client, form: OutputForm, mut read: impl AsyncFnMut() -> Result<List, Failure>) -> Outcome {
     let is_on_screen = Printer::new(form).is_for_people() && std::io::stdout().is_terminal();
     let mut shown: HashMap<String, u64> = HashMap::new();
     if is_on_screen {
@@ -113,7 +109,7 @@ pub(crate) async fn watch(
 }
 
 /// Replaces the table on the terminal. Leaves out what does not fit.
-pub(crate) fn fill_screen(printer: Printer, table: &str) -> Result<(), Failure> {
+pub fn fill_screen(printer: Printer, table: &str) -> Result<(), Failure> {
     let height = usize::from(Term::stdout().size().0).saturating_sub(1);
     // `\x1b[H` moves the cursor to the top left corner, `\x1b[K` clears the rest of a line and `\x1b[J` that of the
     // screen. So the table does not flicker.

@@ -1,5 +1,5 @@
-//! Stand-ins for the commands of Slurm and GNU parallel, and hints for users of other tools.
+//! Stand-ins for the commands of Slurm and GNU parallel. They translate into the jobs that a submit would send.
+#![allow(clippy::disallowed_methods, reason = "the command line owns its clock, its tasks and its random numbers")]
 
-pub(super) mod hints;
-pub(super) mod parallel;
-pub(super) mod slurm;
+pub mod parallel;
+pub mod slurm;

@@ -1,16 +1,15 @@
 //! `flockwork export` saves the unfinished work of a cluster in a file, and `flockwork import` brings it into a cluster.
 
-mod export;
-mod import;
+pub(crate) mod export;
+pub(crate) mod import;
 mod order;
 
+use flockwork_client::output::error::{Outcome, exit};
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
 use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
 use serde::Serialize;
-
-use crate::output::error::{Outcome, exit};
-use crate::output::render::note;
-use crate::session::Session;
 
 pub(crate) use self::export::ExportArgs;
 pub(crate) use self::import::ImportArgs;

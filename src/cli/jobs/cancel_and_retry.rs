@@ -11,40 +11,37 @@ mod retry_key;
 mod retry_limits;
 
 use std::collections::HashSet;
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
+use flockwork_client::http::Client;
+use flockwork_client::http::job_list::note_missing_jobs;
+use flockwork_client::jobs::cancelling::{MAX_JOBS_PER_REQUEST, cancel_waiting_first};
+use flockwork_client::jobs::facts::gap_in_resumed_files;
+use flockwork_client::jobs::flow_steps;
+use flockwork_client::jobs::names::{Intent, Named};
+use flockwork_client::jobs::outcome::wait_and_report;
+use flockwork_client::jobs::work::note_newer_retry;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use flockwork_client::output::json_array::JsonArrayOption;
+use flockwork_client::output::question;
+use flockwork_client::output::render::{OutputForm, Printer, note};
+use flockwork_client::session::Session;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_run::submit::submitted_from;
 use flockwork_views::{CancelOutcomeView, CancelledJob, JobView, OutcomeView, SubmittedView, short_id, shown_id_of};
+use flockwork_workspace::fetch::sync::bring_back_retries;
+use flockwork_workspace::input_files::leases::with_short_lease;
 use futures_util::{StreamExt, stream};
-use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 
 use self::retry_group::GroupRetry;
 use self::retry_inputs::RetryInputs;
 use self::retry_key::RetryKey;
 use self::retry_limits::RetryLimits;
-pub(crate) use self::retry_limits::retry_command;
-use super::fetch::sync::bring_back_retries;
-use super::flow_steps;
-use super::with_spinner;
-use crate::client::Client;
-use crate::client::job_list::note_missing_jobs;
-use crate::client::work::note_newer_retry;
-use crate::job_names::{Intent, Named};
-use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::job::gap_in_resumed_files;
-use crate::output::json_array::JsonArrayOption;
-use crate::output::question;
-use crate::output::render::{OutputForm, Printer, add_bar, note};
-use crate::session::Session;
-use crate::submit::input_files::leases::with_short_lease;
-
-/// The maximum number of jobs in one request.
-const MAX_JOBS_PER_REQUEST: usize = 1_000;
 
 /// How many requests for single jobs are open at once.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
@@ -205,59 +202,6 @@ async fn print_whole_jobs(session: &Session, client: &Client, jobs: &[CancelledJ
     Ok(())
 }
 
-/// Cancels jobs, and returns why some of them were refused.
-pub(crate) async fn cancel_all(client: &Client, jobs: &[String], reason: &str) -> Result<Vec<Failure>, Failure> {
-    let mut outcomes = Vec::new();
-    cancel_waiting_first(client, jobs, Some(reason), &mut outcomes).await?;
-    let refusal = |outcome| match outcome {
-        CancelOutcomeView::Refused { error, .. } => Some(error.into()),
-        CancelOutcomeView::Cancelled(_) => None,
-    };
-    Ok(outcomes.into_iter().flatten().filter_map(refusal).collect())
-}
-
-/// Cancels jobs. `outcomes` gets an entry for each job, which stays `None` if a request fails before its cancel.
-///
-/// The node orders the jobs of one request. With several requests, a first pass leaves out the running jobs.
-async fn cancel_waiting_first(
-    client: &Client,
-    ids: &[String],
-    reason: Option<&str>,
-    outcomes: &mut Vec<Option<CancelOutcomeView>>,
-) -> Result<(), Failure> {
-    outcomes.resize_with(ids.len(), || None);
-    let is_long = ids.len() > MAX_JOBS_PER_REQUEST;
-    let bar = if is_long { cancel_bar(ids.len()) } else { ProgressBar::hidden() };
-    for skip_running in [true, false].into_iter().filter(|skips| is_long || !skips) {
-        let left: Vec<usize> = (0..ids.len()).filter(|at| outcomes[*at].is_none()).collect();
-        for positions in left.chunks(MAX_JOBS_PER_REQUEST) {
-            let jobs: Vec<String> = positions.iter().map(|at| ids[*at].clone()).collect();
-            let answers = client.cancel_many(&jobs, reason, skip_running).await?;
-            for (at, outcome) in positions.iter().zip(answers.jobs) {
-                let is_running =
-                    matches!(&outcome, CancelOutcomeView::Cancelled(job) if job.state == JobState::Running);
-                if !(skip_running && is_running) {
-                    outcomes[*at] = Some(outcome);
-                    bar.inc(1);
-                }
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Returns a progress bar that disappears when it is dropped. It is hidden if standard error is no terminal.
-fn cancel_bar(jobs: usize) -> ProgressBar {
-    if !std::io::stderr().is_terminal() {
-        return ProgressBar::hidden();
-    }
-    let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} cancelled, {elapsed}")
-        .expect("the template is a valid constant");
-    let bar = add_bar(ProgressBar::new(jobs as u64).with_style(style));
-    bar.enable_steady_tick(Duration::from_millis(200));
-    bar
-}
-
 /// Names the newest failed run, if the refused job is a schedule that goes on.
 async fn with_failed_run(client: &Client, job: Option<&JobView>, failure: Failure) -> Failure {
     let is_refused = failure.kind == Kind::Refused;
@@ -321,7 +265,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if let ([old], false) = (samples.as_slice(), is_flow || is_selection) {
         note_newer_retry(&client, old).await;
     }
-    Box::pin(crate::submit::submitted_from::read(session)).await;
+    Box::pin(submitted_from::read(session)).await;
     let remarks = args.inputs.store(session, &client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;
     let (mut new, mut retried_before) = (Vec::new(), 0);
@@ -391,7 +335,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     }
     if args.wait && !new.is_empty() {
         let client = client.persistent();
-        code = exit::combined(super::wait_and_report(&client, &new).await?, code);
+        code = exit::combined(wait_and_report(&client, &new).await?, code);
         if samples.iter().any(|job| job.spec.sync) {
             return bring_back_retries(&client, &new, code).await;
         }

@@ -2,15 +2,14 @@
 
 use std::io::IsTerminal;
 
+use flockwork_client::http::call::read_answer;
+use flockwork_client::http::events::Event;
+use flockwork_client::output::error::{Failure, Outcome};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, local_time, note, printable, shortened};
+use flockwork_client::session::Session;
 use flockwork_model::time::Timestamp;
 use flockwork_views::{EventView, Word, short_id, short_id_of};
 use serde_json::Value;
-
-use crate::client::call::read_answer;
-use crate::client::events::Event;
-use crate::output::error::{Failure, Outcome};
-use crate::output::render::{OutputForm, Printer, Tone, local_time, note, printable, shortened};
-use crate::session::Session;
 
 pub(crate) async fn events(session: &Session) -> Outcome {
     let client = session.client()?.persistent();

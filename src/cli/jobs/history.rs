@@ -1,12 +1,12 @@
 //! Reads for `flockwork job` where a job came from, and what its retries have made of it.
 
+use flockwork_client::http::Client;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::render::printable;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::SubmittedFrom;
 use flockwork_views::JobView;
-
-use crate::client::Client;
-use crate::output::render::printable;
 
 /// The facts about a job that need further requests. They only inform, so a failed request leaves them out.
 pub(super) struct History {
@@ -41,7 +41,7 @@ pub(super) fn commit_text(from: &SubmittedFrom) -> Option<String> {
 pub(super) async fn with_retries(client: &Client, job: &JobView) -> Option<WholeArray> {
     let array = job.spec.array.as_ref().filter(|_| job.is_array())?;
     let mut tasks = TaskCounts::default();
-    for row in super::with_spinner("reading the retries", client.rows(job.id)).await.ok()?.rows {
+    for row in with_spinner("reading the retries", client.rows(job.id)).await.ok()?.rows {
         *tasks.of(row.state) += 1;
     }
     let what = if array.tasks_per_job() > 1 { "jobs" } else { "tasks" };

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::http::endpoints::LogQuery;
+use flockwork_client::output::render::shortened;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::round::RankPhase;
 use flockwork_model::wire::Stream;
 use flockwork_views::JobView;
-
-use crate::client::Client;
-use crate::client::endpoints::LogQuery;
-use crate::output::render::shortened;
 
 const MAX_LINES: usize = 10;
 const MAX_LINE_CHARS: usize = 200;

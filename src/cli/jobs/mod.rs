@@ -4,20 +4,14 @@
 
 pub(super) mod backup;
 pub(super) mod cancel_and_retry;
-pub(crate) mod collecting;
 pub(super) mod events;
-pub(super) mod fetch;
-pub(super) mod flow_steps;
 mod history;
 mod last_output;
-pub(super) mod logs;
-mod losses;
 pub(super) mod ps;
 pub(super) mod questions;
 pub(super) mod queue;
 pub(super) mod results;
 pub(super) mod services;
-mod since;
 pub(super) mod space;
 mod time_spent;
 pub(super) mod top;
@@ -29,34 +23,35 @@ pub(super) mod usage;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::jobs::advice::{SERVICE_ADVICE, is_service_without_retries, retry_command, suggest_retry};
+use flockwork_client::jobs::facts::{gap_in_resumed_files, shortfall_of_copies, with_other_nodes};
+use flockwork_client::jobs::failure_summary::thread_hint_of_tasks;
+use flockwork_client::jobs::flow_steps::flows_of;
+use flockwork_client::jobs::names::{Intent, full_id};
+use flockwork_client::jobs::notes;
+use flockwork_client::jobs::outcome::{exit_code_of, wait_with_status};
+use flockwork_client::jobs::task_names::with_task_names;
+use flockwork_client::jobs::waiting::wait_for;
+use flockwork_client::jobs::work::newer_retry_text;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::json_array::JsonArrayOption;
+use flockwork_client::output::render::{
+    OutputForm, Printer, Tone, joined, note, now, printable, shortened, span_between,
+};
+use flockwork_client::session::Session;
+use flockwork_client::signals::sigterm::OnSigterm;
 use flockwork_model::array::Row;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_views::{AttemptView, JobView, ProgressView, UsageView, Word};
+use flockwork_workspace::fetch::sync;
 use serde_json::Value;
 
-use self::cancel_and_retry::retry_command;
-use self::flow_steps::{flows_of, is_skipped_within};
 use self::history::History;
 use self::time_spent::TimeOfTasks;
-use super::client::Client;
-use super::client::job_status::show_status;
-use super::client::notes;
-use super::client::task_names::with_task_names;
-use super::client::work::newer_retry_text;
-use super::output::error::{Failure, Outcome, exit};
-use super::output::json_array::JsonArrayOption;
-use super::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span_between};
-use super::session::Session;
-use crate::client::waiting::wait_for;
-use crate::job_names::{Intent, full_id};
-use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, shortfall_of_copies, with_other_nodes};
-use crate::output::render::joined;
-use crate::submit::failure_summary::{Failures, thread_hint_of_tasks};
-use crate::submit::sigterm::OnSigterm;
-use crate::submit::warnings::{SERVICE_ADVICE, is_service_without_retries};
 
 /// The arguments of commands about one job.
 #[derive(Debug, Clone, Args)]
@@ -399,7 +394,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
         }
     }
     if session.printer.is_for_people() {
-        fetch::sync::note_waiting_files(jobs.iter().map(|(job, _)| job));
+        sync::note_waiting_files(jobs.iter().map(|(job, _)| job));
     }
     if unfinished > 0 {
         note(&format!("timeout: {unfinished} of {} jobs have not ended", jobs.len()));
@@ -410,76 +405,4 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
         return Ok(exit::combined(exit_code_of(&jobs), exit::FAILED));
     }
     Ok(exit_code_of(&jobs))
-}
-
-fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
-    match jobs {
-        [(job, _)] => exit_code_for_shell(job),
-        several => {
-            let judged = several.iter().map(|(job, _)| job.id).collect();
-            let code_of = |(job, _): &(JobView, Value)| match job.state {
-                _ if is_skipped_within(job, &judged) => exit::SUCCESS,
-                JobState::Succeeded | JobState::Cancelled => exit_code_for_shell(job),
-                JobState::Failed | JobState::Pending | JobState::Running => exit::FAILED,
-            };
-            // A failure outranks a cancel, which it may have caused. A cancel outranks an incomplete result.
-            several.iter().map(code_of).max_by_key(|code| (*code == exit::FAILED, *code)).unwrap_or(exit::SUCCESS)
-        }
-    }
-}
-
-/// Like `wait`, but writes only to standard error.
-async fn wait_and_report(client: &Client, ids: &[ObjectId]) -> Outcome {
-    let jobs = wait_with_status(client, ids, None).await.map_err(|failure| failure.while_waiting_for(ids))?;
-    for (job, _) in &jobs {
-        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), notes::plain_reason(job)));
-        suggest_retry(job);
-        if job.state == JobState::Failed && job.tasks.is_some() {
-            Failures::of_array(client, job.id).await?.explain(client, &job.short_id()).await;
-        } else if job.state == JobState::Failed {
-            Failures::of_flow(client, job).await.explain(client, &job.short_id()).await;
-        }
-    }
-    Ok(exit_code_of(&jobs))
-}
-
-/// Shows a spinner on a terminal while `work` takes longer than a moment.
-pub(crate) async fn with_spinner<T>(message: &'static str, work: impl IntoFuture<Output = T>) -> T {
-    let mut work = std::pin::pin!(work.into_future());
-    if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
-        return done;
-    }
-    let spinner = crate::output::render::add_bar(indicatif::ProgressBar::new_spinner().with_message(message));
-    spinner.enable_steady_tick(Duration::from_millis(120));
-    let done = work.await;
-    spinner.finish_and_clear();
-    done
-}
-
-/// Prints the command that runs a job again, if it has run out of memory or time.
-pub(crate) fn suggest_retry(job: &JobView) {
-    if let Some(command) = retry_command(job, &job.short_id()) {
-        note(&format!("try: {command}"));
-    }
-    if is_service_without_retries(&job.spec) && job.state == JobState::Failed {
-        note(SERVICE_ADVICE);
-    }
-}
-
-/// Like [`wait_for`]. For a single job, it also says why the job does not start or end.
-async fn wait_with_status(
-    client: &Client,
-    ids: &[ObjectId],
-    timeout: Option<Duration>,
-) -> Result<Vec<(JobView, Value)>, Failure> {
-    let waiting = wait_for(client, ids, timeout);
-    let &[only] = ids else { return waiting.await };
-    let job = client.job(only).await?;
-    if !job.next_runs.is_empty() {
-        note(&format!("{} is a schedule, which ends when it is cancelled", job.short_id()));
-    }
-    tokio::select! {
-        never = show_status(client, only, None, None), if job.tasks.is_none() => never,
-        jobs = waiting => jobs,
-    }
 }

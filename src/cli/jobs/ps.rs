@@ -6,6 +6,20 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
+use flockwork_client::cluster::split_reason;
+use flockwork_client::http::Client;
+use flockwork_client::http::call::{read_answer, read_item};
+use flockwork_client::http::job_list::{PAGE_SIZE, note_missing_jobs, warn_of_absent_holders};
+use flockwork_client::jobs::facts::with_other_nodes;
+use flockwork_client::jobs::flow_steps::flows_of;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::since::Since;
+use flockwork_client::lists::{Entry, List, state_hash, watch};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{
+    OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between,
+};
+use flockwork_client::session::Session;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{CacheKey, JobState};
@@ -15,19 +29,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::flow_steps::flows_of;
 use super::history::word_after_retry;
-use super::since::Since;
-use crate::client::Client;
-use crate::client::call::{read_answer, read_item};
-use crate::client::job_list::{PAGE_SIZE, note_missing_jobs, warn_of_absent_holders};
-use crate::cluster::debug::cluster::split_reason;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::job::with_other_nodes;
-use crate::output::list::{Entry, List, state_hash, watch};
-use crate::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
-use crate::session::Session;
 
 /// The number of jobs on a page with only the fields of a table.
 const ROWS_PAGE_SIZE: usize = 5_000;

@@ -1,16 +1,16 @@
 //! `flockwork where` and `flockwork explain` ask a node one question about a job, and print its answer.
 
+use flockwork_client::http::Client;
+use flockwork_client::http::call::Call;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::task_names::with_task_names;
+use flockwork_client::output::error::{Outcome, exit};
+use flockwork_client::output::json_tables;
+use flockwork_client::output::render::{OutputForm, write_stderr};
+use flockwork_client::session::Session;
 use serde_json::Value;
 
 use super::JobArgs;
-use crate::client::Client;
-use crate::client::call::Call;
-use crate::client::task_names::with_task_names;
-use crate::job_names::Intent;
-use crate::output::error::{Outcome, exit};
-use crate::output::json_tables;
-use crate::output::render::{OutputForm, write_stderr};
-use crate::session::Session;
 
 /// Follows the table of nodes in `explain`. It goes to standard error, because scripts may read that table to its end.
 const FIT_LEGEND: &str = "

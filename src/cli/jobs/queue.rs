@@ -6,17 +6,16 @@
 //! Each command first reads the queue, so repeating it has no further effect.
 
 use clap::Subcommand;
+use flockwork_client::http::{Client, random_key};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, now, span};
+use flockwork_client::session::Session;
+use flockwork_client::spec_check::check;
 use flockwork_model::id::ObjectId;
 use flockwork_model::queue::{self, Rate};
 use flockwork_model::spec::Spec;
+use flockwork_run::submit::replace::Replaced;
 use flockwork_views::{QueueView, QueuesView};
-
-use crate::client::{Client, random_key};
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, note, now, span};
-use crate::session::Session;
-use crate::submit::job_options::check;
-use crate::submit::replace::Replaced;
 
 /// The priority of a pause. Limits have 0, and so have the pauses of version 0.2.0.
 const PAUSE_PRIORITY: i32 = 1;

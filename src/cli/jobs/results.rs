@@ -3,34 +3,33 @@
 //! The table has a row for each task, also for one that has not ended. The row of a retried task comes from the run that counts.
 
 mod sheet;
-mod tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Write};
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::http::call::Download;
+use flockwork_client::http::endpoints::FileVersion;
+use flockwork_client::jobs::collecting::mark_if_ended;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::tasks::{Task, check_kind, tasks_of};
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, printable};
+use flockwork_client::session::Session;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::attempt::Phase;
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{Gap, JobView, ResultView, ResultsView, Word, short_id};
+use flockwork_workspace::fetch::losses::{Losses, has_no_copy};
+use flockwork_workspace::fetch::{MAX_PARALLEL_READS, tasks_bar};
+use flockwork_workspace::input_files::{Written, note_printed_table};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use self::sheet::{Sheet, read_json};
-use self::tasks::{Task, check_kind, tasks_of};
-use super::collecting::mark_if_ended;
-use super::fetch::{MAX_PARALLEL_READS, tasks_bar};
-use super::losses::{Losses, has_no_copy};
-use crate::client::Client;
-use crate::client::call::Download;
-use crate::client::endpoints::FileVersion;
-use crate::client::work::Works;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, note, printable};
-use crate::session::Session;
-use crate::submit::input_files::{Written, note_printed_table};
 
 /// A larger result is no row of a table.
 const MAX_RESULT_BYTES: u64 = 1 << 20;
@@ -134,29 +133,6 @@ async fn code_versions(client: &Client, arrays: &[JobView], tasks: &[Task]) -> R
     let versions: Vec<ObjectId> =
         tasks.iter().map(|task| *by_source.get(&task.source).unwrap_or(&task.source)).collect();
     Ok(if BTreeSet::from_iter(&versions).len() > 1 { versions } else { Vec::new() })
-}
-
-/// Returns the number of each task of an array, with the job that has its row.
-/// With `expects_ends`, a warning names the tasks that have not ended.
-pub(super) async fn counted_jobs(
-    works: &mut Works<'_>,
-    array: &JobView,
-    expects_ends: bool,
-) -> Result<Vec<(u32, JobView)>, Failure> {
-    let tasks = tasks_of(works, array, true).await?;
-    let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
-    if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
-        note(&format!("these tasks were retried, so you get the files of their newest run: {numbers}"));
-    }
-    let failed: Vec<&Task> = tasks.iter().filter(|task| task.state == JobState::Failed).collect();
-    if let Some(numbers) = listed(failed.iter().map(|task| task.number.to_string()), failed.len()) {
-        note(&format!("warning: these tasks have failed, so their files may be incomplete: {numbers}"));
-    }
-    let open: Vec<&Task> = tasks.iter().filter(|task| !task.state.is_terminal() && !task.is_retry).collect();
-    if expects_ends && let Some(numbers) = listed(open.iter().map(|task| task.number.to_string()), open.len()) {
-        note(&format!("warning: these tasks have not ended: {numbers}; `fetch --follow` waits for their files"));
-    }
-    Ok(tasks.into_iter().filter_map(|task| Some((task.number, task.job?))).collect())
 }
 
 /// Says which rows lack their results, and which come from retries.

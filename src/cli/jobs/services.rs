@@ -1,17 +1,16 @@
 //! `flockwork services` lists the network services that running jobs offer.
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::http::call::read_item;
+use flockwork_client::jobs::task_names::task_with_id;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, note, printable};
+use flockwork_client::session::Session;
 use flockwork_model::service::parse_name;
 use flockwork_views::{ServicesView, short_id};
 use futures_util::stream::{self, StreamExt};
 use serde_json::Value;
-
-use crate::client::Client;
-use crate::client::call::read_item;
-use crate::client::task_names::task_with_id;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, note, printable};
-use crate::session::Session;
 
 /// How many jobs are read at once, for the names of tasks.
 const MAX_CONCURRENT_REQUESTS: usize = 8;

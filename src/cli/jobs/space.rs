@@ -3,19 +3,18 @@
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::question;
+use flockwork_client::output::render::{OutputForm, local_date_and_time, note, printable};
+use flockwork_client::session::Session;
 use flockwork_model::file::listed;
 use flockwork_model::resources::Memory;
 use flockwork_model::work::Reach;
 use flockwork_views::{JobSpaceView, JobView, NodeSpaceView, RemovalView, SpaceView, UserSpaceView, short_id};
-
-use super::with_spinner;
-use crate::client::Client;
-use crate::client::work::Works;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::question;
-use crate::output::render::{OutputForm, local_date_and_time, note, printable};
-use crate::session::Session;
 
 /// Both requests read all tasks of their jobs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);

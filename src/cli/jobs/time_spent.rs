@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use flockwork_client::output::render::span;
 use flockwork_model::time_spent::TimeSpent;
 use flockwork_views::{JobView, ShortJobView};
 use serde::Serialize;
-
-use crate::output::render::span;
 
 /// The sums over all attempts whose times are known.
 #[derive(Debug, Default, Serialize)]

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use clap::Args;
 use console::Term;
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::http::call::RawAnswer;
+use flockwork_client::lists::fill_screen;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, printable, span};
+use flockwork_client::session::Session;
 use flockwork_model::resources::Memory;
 use flockwork_views::{JobView, NodeView, RunningView, TopView, UnansweredNodeView, short_id_of};
-
-use crate::client::Client;
-use crate::client::call::RawAnswer;
-use crate::cluster::nodes::members;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::list::fill_screen;
-use crate::output::render::{OutputForm, Printer, Tone, printable, span};
-use crate::session::Session;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -15,6 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{ArgMatches, Args};
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::http::events::Event;
+use flockwork_client::output::error::{Failure, Outcome};
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
@@ -26,12 +32,6 @@ use tokio::time::MissedTickBehavior;
 
 use self::collector::Collector;
 use self::coverage::Coverage;
-use crate::client::Client;
-use crate::client::events::Event;
-use crate::cluster::nodes::members;
-use crate::output::error::{Failure, Outcome};
-use crate::output::render::note;
-use crate::session::Session;
 
 /// The number of the newest jobs that are sent when the command first starts.
 const NEWEST_JOBS: usize = 1_000;

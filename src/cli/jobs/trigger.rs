@@ -1,10 +1,11 @@
 //! `flockwork trigger` begins a run of a schedule now.
 
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::output::error::{Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note};
+use flockwork_client::session::Session;
+
 use super::JobArgs;
-use crate::job_names::Intent;
-use crate::output::error::{Outcome, exit};
-use crate::output::render::{OutputForm, note};
-use crate::session::Session;
 
 /// Prints the new run. `last` then means this run.
 pub(crate) async fn trigger(session: &Session, args: &JobArgs) -> Outcome {

@@ -3,19 +3,21 @@
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::http::call::Call;
+use flockwork_client::http::endpoints::jobs::limit_as_json;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, printable};
+use flockwork_client::session::Session;
 use flockwork_model::job::WaitingFor;
 use flockwork_model::time::duration;
 use flockwork_views::{JobView, Word};
 use serde_json::{Map, Value};
 
 use super::JobArgs;
-use crate::client::Client;
-use crate::client::call::Call;
-use crate::client::work::Works;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, printable};
-use crate::session::Session;
 
 /// How long a node may take to keep all tasks of an array.
 const KEEP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -48,11 +50,6 @@ struct NewValues {
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
     #[arg(conflicts_with_all = ["priority", "timeout", "total_timeout", "parallel"])]
     ttl: Option<Duration>,
-}
-
-/// Returns a time limit as the HTTP interface takes it.
-pub(crate) fn limit_as_json(limit: Option<Duration>) -> Value {
-    limit.map(duration::format).into()
 }
 
 fn time_limit(text: &str) -> Result<Value, String> {
@@ -131,7 +128,7 @@ async fn send(
     let client = session.client()?;
     let (mut refusal, mut has_changed) = (None, false);
     for id in named_jobs(session, &client, &args.job, intent).await? {
-        let answer = match super::with_spinner("changing the job", request(&client, &id).raw()).await {
+        let answer = match with_spinner("changing the job", request(&client, &id).raw()).await {
             // The first arrays of a long list may have ended.
             Err(failure) if failure.kind == Kind::Refused => {
                 refusal = Some(failure);

@@ -7,6 +7,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::http::job_list::note_missing_jobs;
+use flockwork_client::jobs::since::Since;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, add_bar, note, now, printable, span};
+use flockwork_client::session::Session;
 use flockwork_model::daily_usage::{DAY, day_of};
 use flockwork_model::file::listed;
 use flockwork_model::id::NodeId;
@@ -15,13 +21,6 @@ use flockwork_model::time::Timestamp;
 use flockwork_views::{AttemptView, JobView, PersonShareView, SharesView, ShortJobView, UsageHistoryView, UsedView};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
-
-use super::since::Since;
-use crate::client::Client;
-use crate::client::job_list::note_missing_jobs;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, add_bar, note, now, printable, span};
-use crate::session::Session;
 
 /// How many tasks of an array `flockwork job` reads for their median, maximum and sums.
 const MAX_SAMPLED_TASKS: usize = 10_000;

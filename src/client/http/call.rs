@@ -16,7 +16,7 @@ use crate::output::error::Failure;
 /// A request whose answer is one JSON value. Await it for the `T`, or use [`raw`](Self::raw) for `-o json`.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Call<'a, T> {
+pub struct Call<'a, T> {
     client: &'a Client,
     request: Request,
     answer: PhantomData<T>,
@@ -34,35 +34,35 @@ impl Client {
 
 impl<T> Call<'_, T> {
     /// Sets how long the node may take to answer.
-    pub(crate) fn within(self, timeout: Duration) -> Self {
+    pub fn within(self, timeout: Duration) -> Self {
         Self { request: self.request.answer_within(timeout), ..self }
     }
 
     /// Lets the node wait for slow replicas.
-    pub(crate) fn patient(self) -> Self {
+    pub fn patient(self) -> Self {
         Self { request: self.request.patient(), ..self }
     }
 
     /// Says that no later request names the jobs of the answer. Remembering them would double the work of a long list.
-    pub(crate) fn only_printed(mut self) -> Self {
+    pub fn only_printed(mut self) -> Self {
         self.request.is_only_printed = true;
         self
     }
 
     /// Adds an idempotency key.
-    pub(crate) fn with_key(self, key: &str) -> Self {
+    pub fn with_key(self, key: &str) -> Self {
         Self { request: self.request.with_key(key), ..self }
     }
 
     /// Returns the answer with all fields that the node has sent.
-    pub(crate) async fn raw(self) -> Result<RawAnswer<T>, Failure> {
+    pub async fn raw(self) -> Result<RawAnswer<T>, Failure> {
         let (status, bytes) = self.client.ask_for_bytes(&self.request).await?;
         let (status, body) = self.client.check_answer(status, &bytes).await?;
         Ok(RawAnswer { status, body, bytes, view: PhantomData })
     }
 
     /// Returns the text of the answer, which [`read_answer`] converts.
-    pub(crate) async fn bytes(self) -> Result<Vec<u8>, Failure> {
+    pub async fn bytes(self) -> Result<Vec<u8>, Failure> {
         let (status, bytes) = self.client.ask_for_bytes(&self.request).await?;
         if !status.is_success() {
             self.client.check_answer(status, &bytes).await?;
@@ -83,25 +83,25 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for Call<'a, T> {
 /// A request whose answer is read piece by piece. It can be opened again after a broken connection.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Download<'a> {
+pub struct Download<'a> {
     client: &'a Client,
     request: Request,
 }
 
 impl<'a> Download<'a> {
-    pub(crate) async fn open(&self) -> Result<Stream<'a>, Failure> {
+    pub async fn open(&self) -> Result<Stream<'a>, Failure> {
         Box::pin(self.client.open(&self.request)).await
     }
 
     /// Lets a node on another machine compress the answer, which may have any length.
-    pub(crate) async fn open_compressed(&self) -> Result<FileStream<'a>, Failure> {
+    pub async fn open_compressed(&self) -> Result<FileStream<'a>, Failure> {
         let request = self.request.clone().moving_file();
         let stream = Box::pin(self.client.open(&request)).await?;
         FileStream::of_any_length(stream).map_err(|error| Failure::internal(error.to_string()))
     }
 
     /// Asks for the end of a file of `size` bytes, from the byte `offset` on.
-    pub(crate) async fn open_at(&self, offset: u64, size: u64) -> Result<FileStream<'a>, Failure> {
+    pub async fn open_at(&self, offset: u64, size: u64) -> Result<FileStream<'a>, Failure> {
         let mut request = self.request.clone().moving_file();
         if offset > 0 {
             request = request.header("Range", format!("bytes={offset}-"));
@@ -111,52 +111,52 @@ impl<'a> Download<'a> {
     }
 
     /// Opens an answer that may be compressed, and whose end the caller knows from its content.
-    pub(crate) async fn open_without_length(&self) -> Result<FileStream<'a>, Failure> {
+    pub async fn open_without_length(&self) -> Result<FileStream<'a>, Failure> {
         FileStream::new(self.open().await?, u64::MAX).map_err(|error| Failure::internal(error.to_string()))
     }
 
     /// How much of a try counts against [`retry_timeout`](Self::retry_timeout). At a prompt, it can contain an outage.
-    pub(crate) fn counted(duration: Duration) -> Duration {
+    pub fn counted(duration: Duration) -> Duration {
         if outage::is_attended() { duration.min(MAX_COUNTED_TRY) } else { duration }
     }
 
     /// How long to open the download again if it breaks without progress.
-    pub(crate) fn retry_timeout(&self) -> Duration {
+    pub fn retry_timeout(&self) -> Duration {
         self.client.data_timeout(self.client.retry_timeout)
     }
 }
 
 /// A complete answer, with the fields that `T` does not know.
 #[derive(Debug)]
-pub(crate) struct RawAnswer<T> {
+pub struct RawAnswer<T> {
     /// 2xx, or any status if the answer has one entry for each job of the request.
-    pub(crate) status: StatusCode,
+    pub status: StatusCode,
     /// Null if the body was empty.
-    pub(crate) body: Value,
+    pub body: Value,
     bytes: Vec<u8>,
     view: PhantomData<T>,
 }
 
 impl<T: DeserializeOwned> RawAnswer<T> {
-    pub(crate) fn read(&self) -> Result<T, Failure> {
+    pub fn read(&self) -> Result<T, Failure> {
         read_answer(&self.bytes)
     }
 
     /// Returns the items of the list in this field, as the node has sent them.
-    pub(crate) fn into_items(mut self, field: &str) -> Vec<Value> {
+    pub fn into_items(mut self, field: &str) -> Vec<Value> {
         self.body.get_mut(field).and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default()
     }
 }
 
 /// Converts the text of an answer. All answers pass this deserializer, so the code for `T` exists once.
-pub(crate) fn read_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+pub fn read_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     // Checking the whole text once is faster than checking each string in it.
     let text = str::from_utf8(bytes).map_err(|_| not_json())?;
     serde_json::from_str(if text.is_empty() { "null" } else { text }).map_err(|error| unreadable_answer(&error))
 }
 
 /// Converts a part of a raw answer.
-pub(crate) fn read_item<T: DeserializeOwned>(item: &Value) -> Result<T, Failure> {
+pub fn read_item<T: DeserializeOwned>(item: &Value) -> Result<T, Failure> {
     read_answer(item.to_string().as_bytes())
 }
 

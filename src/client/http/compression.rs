@@ -120,7 +120,7 @@ pub(super) fn unpack(packed: Vec<u8>, max_bytes: usize) -> io::Result<Vec<u8>> {
 
 /// The raw bytes of a file or an output that a node sends.
 #[derive(Debug)]
-pub(crate) struct FileStream<'a> {
+pub struct FileStream<'a> {
     stream: Stream<'a>,
     unpacker: Option<Unpacker>,
     /// A compressed response must unpack to at least so many bytes.
@@ -128,7 +128,7 @@ pub(crate) struct FileStream<'a> {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) enum ReadError {
+pub enum ReadError {
     /// The connection has broken. The next node can send the rest.
     Broken(String),
     /// The bytes so far may be wrong too.
@@ -146,7 +146,7 @@ impl<'a> FileStream<'a> {
         Ok(Self { length: 0, ..Self::new(stream, u64::MAX)? })
     }
 
-    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, ReadError> {
+    pub async fn next(&mut self) -> Result<Option<Bytes>, ReadError> {
         let Some(unpacker) = &mut self.unpacker else { return self.stream.next().await.map_err(ReadError::Broken) };
         let damaged = |error: io::Error| ReadError::Damaged(error.to_string());
         loop {
@@ -161,7 +161,7 @@ impl<'a> FileStream<'a> {
     }
 
     /// See [`Stream::give_up`].
-    pub(crate) fn give_up(self, why: &str) -> String {
+    pub fn give_up(self, why: &str) -> String {
         self.stream.give_up(why)
     }
 }

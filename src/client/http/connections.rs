@@ -10,7 +10,7 @@ use crate::settings::login::Login;
 
 /// The pools of open connections, by the cluster whose certificates they trust.
 #[derive(Debug, Default)]
-pub(crate) struct Connections(Mutex<BTreeMap<Option<KeyId>, Pools>>);
+pub struct Connections(Mutex<BTreeMap<Option<KeyId>, Pools>>);
 
 impl Connections {
     /// Returns the same client with the shared pool. `login` is that of the client.

@@ -10,7 +10,7 @@ use super::{Client, Request, Stream};
 use crate::output::error::Failure;
 
 #[derive(Debug)]
-pub(crate) enum Event {
+pub enum Event {
     /// Some events are missing here.
     Gap,
     /// The JSON of an [`EventView`](flockwork_views::EventView), or of an event that this version does not know.
@@ -19,9 +19,9 @@ pub(crate) enum Event {
 
 /// A waiting command sees all events of the cluster, so it reads only these fields. No other event has the state of a job.
 #[derive(Debug, Deserialize)]
-pub(crate) struct ChangedJob {
-    pub(crate) id: ObjectId,
-    pub(crate) state: JobState,
+pub struct ChangedJob {
+    pub id: ObjectId,
+    pub state: JobState,
     #[serde(default)]
     pub(crate) title: String,
     /// After a success, this is the remark of the node.
@@ -33,7 +33,7 @@ pub(crate) struct ChangedJob {
 
 impl Event {
     /// Returns the job whose end this event reports.
-    pub(crate) fn ended_job(&self) -> Option<ChangedJob> {
+    pub fn ended_job(&self) -> Option<ChangedJob> {
         let Self::Data(data) = self else { return None };
         let job: ChangedJob = serde_json::from_slice(data).ok()?;
         job.state.is_terminal().then_some(job)
@@ -42,7 +42,7 @@ impl Event {
 
 impl Client {
     /// Read the answer with [`Stream::next_event`].
-    pub(crate) async fn events(&self) -> Result<Stream<'_>, Failure> {
+    pub async fn events(&self) -> Result<Stream<'_>, Failure> {
         self.download(events_request()).open().await
     }
 
@@ -58,7 +58,7 @@ fn events_request() -> Request {
 
 impl Stream<'_> {
     /// Fails with the reason when the stream ends. The data of every event is one line.
-    pub(crate) async fn next_event(&mut self) -> Result<Event, String> {
+    pub async fn next_event(&mut self) -> Result<Event, String> {
         loop {
             let mut line = self.next_line().await?.ok_or("the node stopped")?;
             if line.starts_with(b"event: lagged") {

@@ -15,19 +15,18 @@ use serde::de::DeserializeOwned;
 use super::call::Call;
 use super::{Client, Request};
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{joined, note, printable};
-use crate::submit::warnings::warn;
+use crate::output::render::{joined, note, printable, warn};
 
 /// The path of the list, which messages also give as an example for `curl`.
-pub(crate) const JOBS_PATH: &str = "/v1/jobs";
+pub const JOBS_PATH: &str = "/v1/jobs";
 
 /// The number of jobs on one page of a list.
-pub(crate) const PAGE_SIZE: usize = 1_000;
+pub const PAGE_SIZE: usize = 1_000;
 
 /// `J` is the form of each job. A filter that gets `None` or false selects all jobs.
 #[derive(Debug, Clone)]
 #[must_use]
-pub(crate) struct JobList<'a, J> {
+pub struct JobList<'a, J> {
     client: &'a Client,
     request: Request,
     needs_all: bool,
@@ -36,7 +35,7 @@ pub(crate) struct JobList<'a, J> {
 
 impl Client {
     /// All jobs except tasks, newest first.
-    pub(crate) fn jobs(&self) -> JobList<'_, JobView> {
+    pub fn jobs(&self) -> JobList<'_, JobView> {
         JobList {
             client: self,
             request: Request::get(JOBS_PATH).with_long_answer(),
@@ -46,7 +45,7 @@ impl Client {
     }
 
     /// The tasks of an array, the runs of a schedule, or the steps of a flow.
-    pub(crate) fn tasks(&self, array: impl Display) -> JobList<'_, JobView> {
+    pub fn tasks(&self, array: impl Display) -> JobList<'_, JobView> {
         self.jobs().with("array", Some(array))
     }
 }
@@ -61,24 +60,24 @@ impl<'a> JobList<'a, JobView> {
         }
     }
 
-    pub(crate) fn in_state(self, state: impl Into<Option<JobState>>) -> Self {
+    pub fn in_state(self, state: impl Into<Option<JobState>>) -> Self {
         self.with("state", state.into().map(JobState::as_str))
     }
 
-    pub(crate) fn named(self, pattern: Option<&str>) -> Self {
+    pub fn named(self, pattern: Option<&str>) -> Self {
         self.with("name", pattern)
     }
 
     /// Takes the name literally.
-    pub(crate) fn exact(self, is_exact: bool) -> Self {
+    pub fn exact(self, is_exact: bool) -> Self {
         self.with("exact", is_exact.then_some(true))
     }
 
-    pub(crate) fn on_node(self, node: Option<impl Display>) -> Self {
+    pub fn on_node(self, node: Option<impl Display>) -> Self {
         self.with("node", node)
     }
 
-    pub(crate) fn in_queue(self, queue: Option<&str>) -> Self {
+    pub fn in_queue(self, queue: Option<&str>) -> Self {
         self.with("queue", queue)
     }
 
@@ -86,15 +85,15 @@ impl<'a> JobList<'a, JobView> {
         self.with("group", Some(group))
     }
 
-    pub(crate) fn mine(self, only_mine: bool) -> Self {
+    pub fn mine(self, only_mine: bool) -> Self {
         self.with("mine", only_mine.then_some(true))
     }
 
-    pub(crate) fn since(self, period: Option<Duration>) -> Self {
+    pub fn since(self, period: Option<Duration>) -> Self {
         self.with("since", period.as_ref().map(Duration::as_secs_f64))
     }
 
-    pub(crate) fn of_user(self, user: Option<&str>) -> Self {
+    pub fn of_user(self, user: Option<&str>) -> Self {
         self.with("user", user)
     }
 
@@ -112,22 +111,22 @@ impl<'a> JobList<'a, JobView> {
         self.with("dependent", Some(true))
     }
 
-    pub(crate) fn rows(self) -> JobList<'a, ShortJobView> {
+    pub fn rows(self) -> JobList<'a, ShortJobView> {
         self.with("fields", Some("row"))
     }
 
-    pub(crate) fn rows_with_usage(self) -> JobList<'a, ShortJobView> {
+    pub fn rows_with_usage(self) -> JobList<'a, ShortJobView> {
         self.with("fields", Some("usage"))
     }
 }
 
 impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
-    pub(crate) fn page(&self, limit: usize, cursor: Option<&str>) -> Call<'a, ListView<J>> {
+    pub fn page(&self, limit: usize, cursor: Option<&str>) -> Call<'a, ListView<J>> {
         self.client.call(self.request.clone().query("limit", limit).optional("cursor", cursor))
     }
 
     /// Reads a page, and asks again for a while if busy nodes have not answered in time.
-    pub(crate) async fn whole_page(&self, limit: usize, cursor: Option<&str>) -> Result<ListView<J>, Failure> {
+    pub async fn whole_page(&self, limit: usize, cursor: Option<&str>) -> Result<ListView<J>, Failure> {
         let deadline = Instant::now() + BUSY_RETRY_TIMEOUT;
         loop {
             let page = self.page(limit, cursor).await?;
@@ -139,7 +138,7 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
     }
 
     /// Reads all pages, and calls `take` for each job. Returns the nodes for whose jobs no node answered.
-    pub(crate) async fn for_each(self, mut take: impl FnMut(J)) -> Result<Vec<NodeId>, Failure> {
+    pub async fn for_each(self, mut take: impl FnMut(J)) -> Result<Vec<NodeId>, Failure> {
         self.read_pages(&mut |page| {
             page.jobs.into_iter().for_each(&mut take);
             ControlFlow::Continue(())
@@ -148,7 +147,7 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
     }
 
     /// Calls `take` for each page, until it breaks. Is compiled once for each form of job, instead of once for each caller.
-    pub(crate) async fn read_pages(
+    pub async fn read_pages(
         self,
         take: &mut dyn FnMut(ListView<J>) -> ControlFlow<()>,
     ) -> Result<Vec<NodeId>, Failure> {
@@ -175,7 +174,7 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
 }
 
 /// Warns once if nodes are away with the only copies of some jobs.
-pub(crate) fn warn_of_absent_holders<J>(ListView { partial, missing, absent, .. }: &ListView<J>) {
+pub fn warn_of_absent_holders<J>(ListView { partial, missing, absent, .. }: &ListView<J>) {
     let mut names: Vec<String> = absent.iter().map(|holder| printable(&holder.name).into_owned()).collect();
     names.sort();
     if let Some(names) = listed(names, absent.len()) {
@@ -186,7 +185,7 @@ pub(crate) fn warn_of_absent_holders<J>(ListView { partial, missing, absent, .. 
 }
 
 /// Prints a note if a list of jobs is incomplete. `missing` are the nodes for whose jobs no node answered.
-pub(crate) fn note_missing_jobs(missing: &[NodeId]) {
+pub fn note_missing_jobs(missing: &[NodeId]) {
     if !missing.is_empty() {
         note(&format!("the list is incomplete: no node answered for the jobs of {}", joined(missing)));
     }

@@ -17,7 +17,7 @@ use super::{Client, Request, address_in, read_body};
 use crate::settings::state::StateFolder;
 
 /// The most addresses in a login, unless its token named more.
-pub(crate) const MAX_ADDRESSES: usize = 8;
+pub const MAX_ADDRESSES: usize = 8;
 /// How long the stored addresses count as current.
 const MAX_AGE: Duration = Duration::from_secs(60);
 /// How long a command waits for the list of nodes.
@@ -49,7 +49,7 @@ impl Client {
     }
 
     /// Moves these nodes to the front of the stored login, because the others are about to leave.
-    pub(crate) fn prefer_in_login(&self, staying: &[NodeView]) {
+    pub fn prefer_in_login(&self, staying: &[NodeView]) {
         let Some(StoredLogin { token, state }) = &self.stored_login else { return };
         // The first answer may have changed the addresses.
         if let Some(login) = state.login().filter(|login| login.id() == token.id()) {
@@ -94,7 +94,7 @@ fn renewed(known: &[String], answered: Option<usize>, live: &[SocketAddr]) -> Ve
     all
 }
 
-pub(crate) fn is_loopback(address: &str) -> bool {
+pub fn is_loopback(address: &str) -> bool {
     address_in(address).parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
 }
 

@@ -15,34 +15,27 @@
 //! - The exception is a command that was typed at a prompt. It waits until an [`outage`] of the network is over.
 
 mod breakdown;
-pub(super) mod call;
-pub(super) mod compression;
-pub(super) mod connections;
+pub mod call;
+pub mod compression;
+pub(crate) mod connections;
 mod crowding;
-pub(super) mod endpoints;
-pub(super) mod events;
-pub(super) mod job_list;
-pub(super) mod job_status;
-pub(super) mod job_warnings;
-pub(super) mod known_nodes;
+pub mod endpoints;
+pub mod events;
+pub mod job_list;
+pub mod known_nodes;
 mod liveness;
-pub(crate) mod node_clock;
-pub(crate) mod notes;
-pub(crate) mod old_node;
+pub mod node_clock;
+pub mod old_node;
 pub(crate) mod outage;
 mod race;
 mod relay;
 mod request;
 mod reserved_port;
-pub(super) mod seen;
-pub(super) mod shared_ssh;
+pub(crate) mod seen;
+pub mod shared_ssh;
 mod slow_notice;
 mod ssh_routes;
-pub(super) mod task_names;
 mod tunnel;
-pub(super) mod waiting;
-pub(super) mod watcher;
-pub(super) mod work;
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -53,10 +46,11 @@ use std::time::Duration;
 use bytes::BytesMut;
 use flockwork_io::https::client_config;
 use flockwork_io::socket_user::user_of_listener;
-use flockwork_model::id::KeyId;
+use flockwork_model::id::{KeyId, ObjectId};
 use flockwork_model::invite::Token;
+use flockwork_model::job::JobState;
 use flockwork_model::timeouts::BUSY_RETRY_TIMEOUT;
-use flockwork_views::{ErrorBody, ErrorView, SEEN_HEADER};
+use flockwork_views::{ErrorBody, ErrorView, JobStage, SEEN_HEADER};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
@@ -78,6 +72,7 @@ use super::output::error::{Failure, Kind};
 use super::settings::login::Login;
 use super::settings::ssh_hosts::Way;
 use super::settings::state::StateFolder;
+use crate::output::render::warn;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -124,7 +119,7 @@ fn http_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
 
 /// Sends requests to one of several nodes.
 #[derive(Debug)]
-pub(crate) struct Client {
+pub struct Client {
     http: Pools,
     tls: rustls::ClientConfig,
     /// `http://host:port` or `https://host:port`, at least one.
@@ -147,7 +142,7 @@ pub(crate) struct Client {
     has_guessed_addresses: bool,
     /// The login whose addresses this client renews.
     stored_login: Option<StoredLogin>,
-    seen: Arc<Mutex<Seen>>,
+    pub(crate) seen: Arc<Mutex<Seen>>,
 }
 
 /// Why a node gave no answer.
@@ -163,7 +158,7 @@ enum AddressError {
 
 impl Client {
     /// Creates a client of the nodes at `addresses`. See [`base_of`] for their format.
-    pub(crate) fn new(addresses: &[String], login: Option<&Login>) -> Result<Self, Failure> {
+    pub fn new(addresses: &[String], login: Option<&Login>) -> Result<Self, Failure> {
         let bases: Vec<String> = addresses.iter().map(|address| base_of(address, login)).collect::<Result<_, _>>()?;
         if bases.is_empty() {
             return Err(Failure::usage("--addr is empty").with_hint("write HOST:PORT, for instance 127.0.0.1:7070"));
@@ -204,7 +199,7 @@ impl Client {
 
     /// Returns the same client for addresses that the user has not named. Where no node runs, any user of this machine
     /// can wait for requests, which can contain passwords.
-    pub(crate) fn with_guessed_addresses(self) -> Self {
+    pub fn with_guessed_addresses(self) -> Self {
         Self { has_guessed_addresses: true, ..self }
     }
 
@@ -218,9 +213,14 @@ impl Client {
         Self { seen: Arc::clone(seen), ..self }
     }
 
+    /// Keeps later answers about a job as new as an event that has reported this state.
+    pub fn remember_state(&self, job: ObjectId, state: JobState) {
+        self.seen.lock().raise(job, JobStage::of(state));
+    }
+
     /// Returns the same client with the node and the connections of `other`, which has the same addresses.
     /// In a network partition, a job and its uploads must go to the same side.
-    pub(crate) fn beside(self, other: &Self) -> Self {
+    pub fn beside(self, other: &Self) -> Self {
         Self {
             http: other.http.clone(),
             preferred: Arc::clone(&other.preferred),
@@ -231,12 +231,12 @@ impl Client {
 
     /// Returns the same client for a long-running command. After the first answer, it retries for
     /// [`FOLLOW_RETRY_TIMEOUT`] if no node answers, and at a prompt without a limit.
-    pub(crate) fn persistent(self) -> Self {
+    pub fn persistent(self) -> Self {
         Self { retry_timeout: FOLLOW_RETRY_TIMEOUT, ..self }
     }
 
     /// From now on, a request fails soon if a node is in reach but cannot answer it.
-    pub(crate) fn stop_waiting_for_data(&self) {
+    pub fn stop_waiting_for_data(&self) {
         self.waits_for_data.store(false, Ordering::Relaxed);
     }
 
@@ -245,7 +245,7 @@ impl Client {
         if self.waits_for_data.load(Ordering::Relaxed) { retry_timeout.max(BUSY_RETRY_TIMEOUT) } else { Duration::ZERO }
     }
 
-    pub(crate) async fn has_live_node(&self) -> bool {
+    pub async fn has_live_node(&self) -> bool {
         let answers: FuturesUnordered<_> = self.bases.iter().map(|base| self.is_alive(base)).collect();
         answers.any(std::future::ready).await
     }
@@ -270,7 +270,7 @@ impl Client {
             let status = response.status();
             node_clock::handle_answer(response.headers());
             if response.headers().contains_key(flockwork_model::stored::FEW_COPIES_HEADER) {
-                crate::submit::warnings::warn(
+                warn(
                     "some uploaded files have fewer copies than wanted, because other nodes did not store them in \
                      time: see `flockwork status`"
                         .to_owned(),
@@ -528,7 +528,7 @@ impl Client {
     }
 
     /// Returns the certificate of the first node, which uses HTTPS.
-    pub(crate) async fn certificate(&self) -> Result<Vec<u8>, String> {
+    pub async fn certificate(&self) -> Result<Vec<u8>, String> {
         let base = self.bases.first().ok_or("there is no address")?;
         let asked = self.pool_for(base).get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send().await;
         let answer = asked.map_err(|error| Breakdown::of(&error).to_string())?;
@@ -537,12 +537,12 @@ impl Client {
     }
 
     /// Whether the node that has answered last runs on another machine. Within one, copying is faster than comparing.
-    pub(crate) fn is_remote(&self) -> bool {
+    pub fn is_remote(&self) -> bool {
         self.bases.get(self.preferred.load(Ordering::Relaxed)).is_some_and(|base| self.links.to(base).packs_uploads())
     }
 
     /// The addresses to which this client sends requests, with `http://` or `https://`.
-    pub(crate) fn bases(&self) -> Vec<String> {
+    pub fn bases(&self) -> Vec<String> {
         self.bases.iter().filter(|base| self.reason_to_avoid(base).is_none()).cloned().collect()
     }
 
@@ -560,7 +560,7 @@ impl Client {
 
 /// An answer that is read piece by piece.
 #[derive(Debug)]
-pub(crate) struct Stream<'a> {
+pub struct Stream<'a> {
     client: &'a Client,
     base: String,
     response: reqwest::Response,
@@ -571,7 +571,7 @@ pub(crate) struct Stream<'a> {
 impl Stream<'_> {
     /// Returns the next bytes, or `None` at the end of the answer. Fails if the connection breaks or the node stops
     /// answering.
-    pub(crate) async fn next(&mut self) -> Result<Option<bytes::Bytes>, String> {
+    pub async fn next(&mut self) -> Result<Option<bytes::Bytes>, String> {
         tokio::select! {
             biased;
             chunk = self.response.chunk() => chunk.map_err(|error| Breakdown::of(&error).to_string()),
@@ -581,7 +581,7 @@ impl Stream<'_> {
 
     /// Returns the next line without its end, or `None` at the end of the answer. Fails like [`next`](Self::next), and if
     /// a line is too long.
-    pub(crate) async fn next_line(&mut self) -> Result<Option<BytesMut>, String> {
+    pub async fn next_line(&mut self) -> Result<Option<BytesMut>, String> {
         loop {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
                 let mut line = self.unread.split_to(end + 1);
@@ -599,7 +599,7 @@ impl Stream<'_> {
     }
 
     /// Closes the stream early, makes the next node the preferred one, and returns a message for the user.
-    pub(crate) fn give_up(self, why: &str) -> String {
+    pub fn give_up(self, why: &str) -> String {
         self.client.prefer_next_after(&self.base);
         format!("the connection to {} was lost: {why}", address_in(&self.base))
     }
@@ -701,7 +701,7 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool, advi
 }
 
 /// Returns a random idempotency key.
-pub(crate) fn random_key() -> String {
+pub fn random_key() -> String {
     format!("cli-{:032x}", rand::random::<u128>())
 }
 

@@ -18,7 +18,7 @@ pub(super) fn handle_answer(headers: &HeaderMap) {
 }
 
 /// Returns the earliest time of this machine that a time of a node can mean.
-pub(crate) fn to_local(time: SystemTime) -> SystemTime {
+pub fn to_local(time: SystemTime) -> SystemTime {
     time - Duration::from_secs(LEAD_SECONDS.load(Ordering::Relaxed))
 }
 

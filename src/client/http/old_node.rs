@@ -42,7 +42,7 @@ impl Client {
 }
 
 /// Returns the refusal for a node with which this version does not work at all.
-pub(crate) fn too_old(node: &NodeView) -> Option<Failure> {
+pub fn too_old(node: &NodeView) -> Option<Failure> {
     let explanation = || explain_too_old(&format!("node {}", node.name), &node.version);
     (node.feature_level < MIN_FEATURE_LEVEL).then(|| Failure::new(Kind::Refused, explanation()))
 }

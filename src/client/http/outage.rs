@@ -32,7 +32,7 @@ struct Contact {
 }
 
 /// From now on, the command has the limits of a script.
-pub(super) fn limit_waiting() {
+pub(crate) fn limit_waiting() {
     MUST_END.store(true, Ordering::Relaxed);
 }
 

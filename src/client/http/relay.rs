@@ -13,7 +13,7 @@ const REQUEST_HEADERS: [&str; 3] = ["flockwork-packs", "last-event-id", "range"]
 
 impl Client {
     /// `path` includes the query.
-    pub(crate) async fn relay(
+    pub async fn relay(
         &self,
         head: &Parts,
         path: String,

@@ -37,7 +37,7 @@ struct Answer {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub struct Seen {
     stages: RecentJobs<JobStage>,
     /// The flow of each step, a step of each flow, and the array of each task 0, which stands for all tasks.
     relatives: RecentJobs<ObjectId>,
@@ -53,7 +53,7 @@ impl Seen {
     }
 
     /// Takes the JSON of one job or of several.
-    pub(super) fn handle_jobs(&mut self, body: &[u8]) {
+    pub(crate) fn handle_jobs(&mut self, body: &[u8]) {
         // The caller reports an answer that cannot be read.
         let Ok(answer) = serde_json::from_slice::<Answer>(body) else { return };
         for job in answer.jobs.iter().chain([&answer]) {
@@ -85,7 +85,7 @@ impl Seen {
         }
     }
 
-    pub(crate) fn raise(&mut self, job: ObjectId, stage: JobStage) {
+    pub fn raise(&mut self, job: ObjectId, stage: JobStage) {
         let known = self.stages.get(job).unwrap_or(stage);
         self.stages.insert(job, stage.max(known));
     }

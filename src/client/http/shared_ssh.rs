@@ -68,7 +68,7 @@ const NOISE: [&str; 9] = [
 ];
 
 /// Whether this command is in the foreground of a terminal.
-pub(crate) fn has_terminal() -> bool {
+pub fn has_terminal() -> bool {
     Stat::of(getpid()).is_some_and(|own| own.group() == own.foreground_group())
 }
 
@@ -107,14 +107,14 @@ impl Drop for RunningLogin {
 
 /// The shared connection to a host, which may be closed.
 #[derive(Debug, Clone)]
-pub(crate) struct SharedSsh {
+pub struct SharedSsh {
     pub(super) host: SshHost,
     /// The control socket. The names of the other files add an extension.
     control: PathBuf,
 }
 
 impl SharedSsh {
-    pub(crate) fn to(host: &SshHost) -> io::Result<Self> {
+    pub fn to(host: &SshHost) -> io::Result<Self> {
         let identity = format!("{:?}", (&host.name, &host.options, std::env::home_dir(), machine_tag()));
         let name = blake3::hash(identity.as_bytes()).to_hex();
         Ok(Self { host: host.clone(), control: private_directory()?.join(&name[..16]) })
@@ -126,13 +126,13 @@ impl SharedSsh {
     }
 
     /// Returns the control socket, if the connection is open.
-    pub(crate) async fn control(&self) -> Option<&Path> {
+    pub async fn control(&self) -> Option<&Path> {
         is_listening(&self.control).await.then_some(self.control.as_path())
     }
 
     /// Logs in, unless a connection is open. That can also be one of `ControlMaster` in the user's configuration.
     /// Returns a lock that keeps other commands from changing the connection.
-    pub(crate) async fn open(&self) -> io::Result<File> {
+    pub async fn open(&self) -> io::Result<File> {
         let lock = File::create(self.control.with_extension("lock"))?;
         let mut has_waited = false;
         while matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
@@ -170,7 +170,7 @@ impl SharedSsh {
     }
 
     /// Lets the connection end with the commands that still use it.
-    pub(crate) async fn close(&self) {
+    pub async fn close(&self) {
         if self.control().await.is_some() {
             // It also ends by itself when it is idle.
             let _ = self.order(&["-O", "stop"]).await;

@@ -110,16 +110,16 @@ fn unsent(reason: impl std::fmt::Display) -> AddressError {
 
 impl Client {
     /// Returns the same client without the way through SSH.
-    pub(crate) fn only_direct(self) -> Self {
+    pub fn only_direct(self) -> Self {
         Self { http: Pools { ssh: None, ..self.http }, ..self }
     }
 
-    pub(crate) fn knows_ssh_hosts(&self) -> bool {
+    pub fn knows_ssh_hosts(&self) -> bool {
         self.routes().is_some()
     }
 
     /// The socket through which the node that has answered last is reached, with its base URL.
-    pub(crate) fn ssh_socket(&self) -> Option<(&str, PathBuf)> {
+    pub fn ssh_socket(&self) -> Option<(&str, PathBuf)> {
         let base = self.bases[self.preferred.load(std::sync::atomic::Ordering::Relaxed)].as_str();
         self.forward_to(base).map(|forward| (base, forward.ssh.socket_for(&forward.target)))
     }

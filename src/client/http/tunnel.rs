@@ -12,14 +12,14 @@ use crate::output::error::Failure;
 
 impl Client {
     /// Fails if [`tunnel`](Self::tunnel) would be refused.
-    pub(crate) fn check_tunnel(&self, job: impl Display, target: &Value) -> Call<'_, Value> {
+    pub fn check_tunnel(&self, job: impl Display, target: &Value) -> Call<'_, Value> {
         self.call(
             Request::post(format!("/v1/jobs/{job}/tunnel"), RetrySafety::Freely).flag("dry_run", true).json(target),
         )
     }
 
     /// `target` is the body of the request.
-    pub(crate) async fn tunnel(&self, job: impl Display, target: &Value) -> Result<Tunnel, Failure> {
+    pub async fn tunnel(&self, job: impl Display, target: &Value) -> Result<Tunnel, Failure> {
         let request = Request::post(format!("/v1/jobs/{job}/tunnel"), RetrySafety::OnlyIfUnsent).json(target);
         let request = request.header("Connection", "upgrade").header("Upgrade", flockwork_io::tunnel::PROTOCOL);
         let open = async |base: &str| {

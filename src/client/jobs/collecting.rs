@@ -5,13 +5,13 @@ use std::time::Duration;
 use flockwork_model::id::ObjectId;
 use flockwork_views::JobView;
 
-use crate::client::Client;
+use crate::http::Client;
 
 /// Without the mark the work only stays for longer, so a command does not wait long for it.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Never fails. Another user's work, for example, stays uncollected.
-pub(crate) async fn mark_collected(client: &Client, jobs: impl IntoIterator<Item = ObjectId>) {
+pub async fn mark_collected(client: &Client, jobs: impl IntoIterator<Item = ObjectId>) {
     let marking = async {
         for job in jobs {
             let _ = client.collect(job).await;
@@ -21,7 +21,7 @@ pub(crate) async fn mark_collected(client: &Client, jobs: impl IntoIterator<Item
 }
 
 /// The same for a job that the command has read. The further results of a running array are still to come.
-pub(super) async fn mark_if_ended(client: &Client, job: &JobView) {
+pub async fn mark_if_ended(client: &Client, job: &JobView) {
     if job.state.is_terminal() {
         mark_collected(client, [job.id]).await;
     }

@@ -5,10 +5,11 @@ use flockwork_model::job::JobState;
 use flockwork_model::notes::{CountedNote, NoteKind};
 use flockwork_views::{JobView, ShortJobView};
 
-use super::error::exit;
+use super::notes;
+use crate::output::error::exit;
 
 /// Returns the exit code for a job that has ended. Each command that waits for a job uses it.
-pub(crate) fn exit_code_for_shell(job: &JobView) -> u8 {
+pub fn exit_code_for_shell(job: &JobView) -> u8 {
     match job.state {
         JobState::Succeeded if job.incomplete => exit::INCOMPLETE,
         JobState::Succeeded => exit::SUCCESS,
@@ -26,21 +27,21 @@ pub(crate) fn exit_code_for_shell(job: &JobView) -> u8 {
 }
 
 /// Returns the name of the first of several nodes, with the number of the others: `node-1 +3`.
-pub(crate) fn with_other_nodes(first: &str, nodes: usize) -> String {
+pub fn with_other_nodes(first: &str, nodes: usize) -> String {
     if nodes > 1 { format!("{first} +{}", nodes - 1) } else { first.to_owned() }
 }
 
 /// A warning if the job, or one of its tasks, continues from a checkpoint whose files were not all stored.
-pub(crate) fn gap_in_resumed_files(job: &JobView) -> Option<&'static str> {
+pub fn gap_in_resumed_files(job: &JobView) -> Option<&'static str> {
     let has_gap = job.spec.resume.iter().any(|work| work.lacks_files);
     has_gap.then_some("some files of the old job are missing here, or older than its checkpoint")
 }
 
 /// A warning if the job, or one of these tasks, has stored files with too few copies, unless its reason or a note says so.
-pub(crate) fn shortfall_of_copies(job: &JobView, tasks: &[ShortJobView]) -> Option<&'static str> {
+pub fn shortfall_of_copies(job: &JobView, tasks: &[ShortJobView]) -> Option<&'static str> {
     let mut of_parts = job.notes.iter().flatten().cloned().map(CountedNote::from);
-    let is_said = crate::client::notes::has(job, NoteKind::FewCopies)
-        || of_parts.any(|counted| counted.note.kind == NoteKind::FewCopies);
+    let is_said =
+        notes::has(job, NoteKind::FewCopies) || of_parts.any(|counted| counted.note.kind == NoteKind::FewCopies);
     (has_lacked_copies(job, tasks) && !is_said).then_some(FEW_COPIES_NOTE)
 }
 

@@ -15,10 +15,11 @@ use flockwork_views::{JobView, short_id};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use super::advice::retry_command;
+use super::notes;
 use super::report::READS_AT_ONCE;
-use crate::client::endpoints::LogQuery;
-use crate::client::{Client, notes};
-use crate::jobs::cancel_and_retry::retry_command;
+use crate::http::Client;
+use crate::http::endpoints::LogQuery;
 use crate::output::error::Failure;
 use crate::output::render::{printable, shortened, write_stderr};
 
@@ -39,7 +40,7 @@ const OUTPUT_END_BYTES: usize = 4 << 10;
 
 /// The failed jobs of one submit.
 #[derive(Debug, Default)]
-pub(crate) struct Failures {
+pub struct Failures {
     count: usize,
     /// Whether a failure is that of a whole job, and not of a task.
     has_jobs: bool,
@@ -65,7 +66,7 @@ fn thread_hint(job: &JobView) -> Option<&'static str> {
 }
 
 /// Returns the [`thread_hint`] of a task, or of the first failed task of an array.
-pub(crate) async fn thread_hint_of_tasks(client: &Client, job: &JobView) -> Option<&'static str> {
+pub async fn thread_hint_of_tasks(client: &Client, job: &JobView) -> Option<&'static str> {
     if job.tasks.as_ref().is_none_or(|tasks| tasks.failed == 0) {
         return thread_hint(job);
     }
@@ -121,7 +122,7 @@ impl Failures {
     }
 
     /// Reads the failed tasks of an array.
-    pub(crate) async fn of_array(client: &Client, array: ObjectId) -> Result<Self, Failure> {
+    pub async fn of_array(client: &Client, array: ObjectId) -> Result<Self, Failure> {
         let mut failures = Self::default();
         client.tasks(array).in_state(JobState::Failed).for_each(|task| failures.add_itself(&task)).await?;
         Ok(failures)
@@ -155,7 +156,7 @@ impl Failures {
     }
 
     /// Prints the summary to standard error. With `selection`, `flockwork ps --state failed` lists these jobs.
-    pub(crate) async fn explain(mut self, client: &Client, selection: &str) {
+    pub async fn explain(mut self, client: &Client, selection: &str) {
         let selections = self.read_tasks(client, selection).await;
         let Some((reason, (count, (example, short_example)))) =
             self.reasons.iter().max_by_key(|(_, (count, _))| *count)

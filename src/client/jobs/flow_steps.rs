@@ -7,8 +7,8 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::work::{Graph, Reach};
 use flockwork_views::{JobView, StepView, short_id};
 
-use crate::client::Client;
-use crate::client::work::Works;
+use super::work::Works;
+use crate::http::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{joined, note};
 
@@ -19,7 +19,7 @@ pub(crate) fn is_skipped_within(job: &JobView, judged: &BTreeSet<ObjectId>) -> b
 }
 
 /// Returns the id of the flow that `text` names, or of which it names a step.
-pub(super) async fn flow_of(client: &Client, text: impl Display) -> Result<ObjectId, Failure> {
+pub async fn flow_of(client: &Client, text: impl Display) -> Result<ObjectId, Failure> {
     let job = client.job(text).await?;
     match job.flow {
         Some(flow) => Ok(flow),
@@ -30,7 +30,7 @@ pub(super) async fn flow_of(client: &Client, text: impl Display) -> Result<Objec
 }
 
 /// Returns the flows of these steps, each once.
-pub(super) async fn flows_of(client: &Client, steps: &[impl Display]) -> Result<Vec<ObjectId>, Failure> {
+pub async fn flows_of(client: &Client, steps: &[impl Display]) -> Result<Vec<ObjectId>, Failure> {
     let mut flows = Vec::new();
     for step in steps {
         let flow = flow_of(client, step).await?;
@@ -40,12 +40,12 @@ pub(super) async fn flows_of(client: &Client, steps: &[impl Display]) -> Result<
 }
 
 /// Whether the job with this id is a flow. If no node can tell, the next request reports that.
-pub(super) async fn is_flow(client: &Client, id: &str) -> bool {
+pub async fn is_flow(client: &Client, id: &str) -> bool {
     client.job(id).patient().await.is_ok_and(|job| !job.steps.is_empty())
 }
 
 /// Returns the ids of the steps to run again, of the flows of these jobs. Each follows those for which it waits.
-pub(super) async fn to_retry(client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
+pub async fn to_retry(client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
     let mut named = Vec::new();
     for job in jobs {
         named.push(client.job(job).patient().await?);
@@ -63,7 +63,7 @@ pub(super) async fn to_retry(client: &Client, jobs: &[String]) -> Result<Vec<Str
 }
 
 /// Returns the name of each step of a flow, with the run that counts. A retried flow has the steps of the first one.
-pub(super) async fn counted_steps(works: &mut Works<'_>, id: ObjectId) -> Result<Vec<(String, JobView)>, Failure> {
+pub async fn counted_steps(works: &mut Works<'_>, id: ObjectId) -> Result<Vec<(String, JobView)>, Failure> {
     let flow = works.client.job(id).await?;
     let work = works.members(&flow, Reach::Whole).await?;
     let (counted, first) = (work.counted_steps(), works.job(work.first_flow(flow.id)));
@@ -128,7 +128,7 @@ async fn read_connected(client: &Client, named: &[JobView]) -> Result<Graph, Fai
 }
 
 /// Points to the flow, if some of its steps are retried without it.
-pub(super) fn note_single_steps(jobs: &[JobView]) {
+pub fn note_single_steps(jobs: &[JobView]) {
     let Some(flow) = jobs.iter().find_map(|job| job.flow) else { return };
     let subject = match jobs {
         [step] if step.attempts.is_empty() && !step.is_array() && !step.spec.after.is_empty() => {

@@ -7,7 +7,8 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{JobView, short_id};
 
-use super::{Client, job_warnings};
+use super::job_warnings;
+use crate::http::Client;
 use crate::output::render::{note, printable};
 
 /// How often `run` reads the state and progress of the job. Nodes forward progress once a second.
@@ -25,7 +26,7 @@ const PROGRESS_PARTS: u64 = 1_000;
 
 /// Shows why the job is pending and, if the job reports progress, how far it is. Never returns. `shown_reason` is the
 /// pending reason that the user has seen already. After an error, the next request is sent one [`POLL_INTERVAL`] later.
-pub(crate) async fn show_status(
+pub async fn show_status(
     client: &Client,
     id: ObjectId,
     bar: Option<&indicatif::ProgressBar>,
@@ -107,6 +108,6 @@ fn repeated_fault(job: &JobView) -> Option<String> {
     Some(format!("{}: {}", last.node_name, last.reason))
 }
 
-pub(crate) fn spinner_text(id: ObjectId) -> String {
+pub fn spinner_text(id: ObjectId) -> String {
     format!("{}: waiting for output", short_id(id))
 }

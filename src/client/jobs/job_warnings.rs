@@ -10,13 +10,13 @@ use crate::output::render::note;
 static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Remembers a warning, and returns whether it is new to the user.
-pub(crate) fn remember(warning: &str) -> bool {
+pub fn remember(warning: &str) -> bool {
     let mut shown = SHOWN.lock();
     // The warning about a flow ends with that about its step.
     !shown.iter().any(|earlier| earlier.ends_with(warning)) && shown.insert(warning.to_owned())
 }
 
-pub(super) fn show(job: &JobView) {
+pub(crate) fn show(job: &JobView) {
     if let Some(warning) = &job.warning
         && remember(warning)
     {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use flockwork_model::array::group;
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
@@ -11,19 +12,16 @@ use flockwork_model::work::Reach;
 use flockwork_model::work::names::{Candidate, Pick, Target, pick};
 use flockwork_views::{JobView, ListView, ShortJobView, short_id};
 
-use crate::client::Client;
-use crate::client::job_list::{JobList, note_missing_jobs};
-use crate::client::work::Works;
-use crate::cluster::debug::cluster::split_reason;
-use crate::cluster::nodes::members;
-use crate::jobs::with_spinner;
+use super::work::Works;
+use crate::cluster::{members, split_reason};
+use crate::http::Client;
+use crate::http::job_list::{JobList, note_missing_jobs};
+use crate::output::bars::with_spinner;
 use crate::output::error::{Failure, Kind, exit};
-use crate::output::render::{note, printable};
+use crate::output::render::{note, printable, warn};
 use crate::session::Session;
 use crate::settings::os_user::user;
 use crate::settings::state::{Growth, ListPart};
-use crate::submit::long_lists::planned_arrays;
-use crate::submit::warnings::warn;
 
 /// Commands print ids with so many digits. Such a text is never a name, which saves a request for each id of a script.
 const PRINTED_DIGITS: [usize; 2] = [12, 32];
@@ -33,7 +31,7 @@ const MAX_COUNTED: usize = 100;
 
 /// What a command does with the jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Intent {
+pub enum Intent {
     /// The command describes the job, and shows its id.
     Read,
     /// The command prints the output of the job, which does not show whose it is.
@@ -69,7 +67,7 @@ impl Intent {
 
 /// The meaning of an argument.
 #[derive(Debug)]
-pub(crate) enum Named {
+pub enum Named {
     /// A job, as a part of a request path.
     Job(String),
     /// The arrays of a long list, in their order. There is at least one.
@@ -77,7 +75,7 @@ pub(crate) enum Named {
 }
 
 impl Named {
-    pub(crate) fn ids(&self) -> Vec<String> {
+    pub fn ids(&self) -> Vec<String> {
         match self {
             Self::Job(id) => vec![id.clone()],
             Self::Group(parts) => parts.iter().map(|part| part.id.to_string()).collect(),
@@ -85,7 +83,7 @@ impl Named {
     }
 
     /// Returns the job, or the last array of a group.
-    pub(crate) fn single(&self, text: &str) -> String {
+    pub fn single(&self, text: &str) -> String {
         let mut ids = self.ids();
         if ids.len() > 1 {
             let all: Vec<String> = ids.iter().map(short_id).collect();
@@ -95,7 +93,7 @@ impl Named {
     }
 
     /// Returns the jobs that have all results. The retry of a group lacks the arrays that had succeeded, so they are added.
-    pub(crate) async fn with_all_rows(&self, works: &mut Works<'_>) -> Result<Vec<String>, Failure> {
+    pub async fn with_all_rows(&self, works: &mut Works<'_>) -> Result<Vec<String>, Failure> {
         let Self::Group(parts) = self else { return Ok(self.ids()) };
         let first = works.client.job(parts[0].id).await?;
         if first.retry_of.is_none() || first.group.is_none() {
@@ -106,7 +104,7 @@ impl Named {
     }
 
     /// Returns a sentence if the submit of a long list has broken off.
-    pub(crate) fn missing_arrays(&self) -> Option<String> {
+    pub fn missing_arrays(&self) -> Option<String> {
         let Self::Group(parts) = self else { return None };
         if parts.iter().any(|part| part.growth == Some(Growth::Open)) {
             return Some("only a part of the list was submitted".to_owned());
@@ -117,7 +115,7 @@ impl Named {
     }
 
     /// Returns the exit code of a command that has delivered all arrays that exist. A part of a list is no success.
-    pub(crate) fn exit_code(&self, code: u8) -> u8 {
+    pub fn exit_code(&self, code: u8) -> u8 {
         let Some(gap) = self.missing_arrays() else { return code };
         note(&format!("{gap}, so its results are incomplete"));
         if code == exit::SUCCESS { exit::FAILED } else { code }
@@ -152,7 +150,7 @@ impl Named {
 
 impl Session {
     /// Returns what `text` stands for. An id wins over a name.
-    pub(crate) async fn find(&self, client: &Client, text: &str, intent: Intent) -> Result<Named, Failure> {
+    pub async fn find(&self, client: &Client, text: &str, intent: Intent) -> Result<Named, Failure> {
         let task = text.rsplit_once('.').and_then(|(whole, number)| Some((whole, number.parse::<u32>().ok()?)));
         let whole = task.map_or(text, |(whole, _)| whole);
         let with_task = |named: Named| Box::pin(named.row(client, task.map(|(_, number)| number), intent));
@@ -227,12 +225,7 @@ impl Session {
     }
 
     /// Returns the jobs for which these arguments stand, as parts of request paths.
-    pub(crate) async fn find_all(
-        &self,
-        client: &Client,
-        texts: &[String],
-        intent: Intent,
-    ) -> Result<Vec<String>, Failure> {
+    pub async fn find_all(&self, client: &Client, texts: &[String], intent: Intent) -> Result<Vec<String>, Failure> {
         let mut ids = Vec::with_capacity(texts.len());
         for text in texts {
             ids.extend(self.find(client, text, intent).await?.ids());
@@ -241,13 +234,13 @@ impl Session {
     }
 
     /// Returns one job as a part of a request path.
-    pub(crate) async fn find_one(&self, client: &Client, text: &str, intent: Intent) -> Result<String, Failure> {
+    pub async fn find_one(&self, client: &Client, text: &str, intent: Intent) -> Result<String, Failure> {
         Ok(self.find(client, text, intent).await?.single(text))
     }
 }
 
 /// Returns the full id for the beginning of one, or for a task.
-pub(crate) async fn full_id(client: &Client, id: &str) -> Result<ObjectId, Failure> {
+pub async fn full_id(client: &Client, id: &str) -> Result<ObjectId, Failure> {
     match id.parse() {
         Ok(id) => Ok(id),
         Err(_) => Ok(client.job(id).await?.id),
@@ -526,4 +519,9 @@ async fn check_complete(client: &Client, missing: &[NodeId], found: BTreeSet<Str
         names[0]
     );
     Err(Failure::new(Kind::Unreachable, message).with_hint(hint))
+}
+
+/// Returns how many arrays the group of this one should have, unless the user has chosen its key.
+pub fn planned_arrays(array: &JobView) -> Option<usize> {
+    group::planned_arrays(array.spec.key.as_ref()?.rsplit_once('/')?.0)
 }

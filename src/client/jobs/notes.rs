@@ -18,9 +18,9 @@ use flockwork_model::placement_notes::{self, OUT_OF_MEMORY, PlacementNote};
 use flockwork_views::{CHECK_CWD_HEADER, JobView, short_id};
 use parking_lot::Mutex;
 
-use crate::compat::parallel::specs::{self, enters_other_directory, is_of_parallel};
+use super::facts::exit_code_for_shell;
+use super::of_parallel::{OPTION_NAMES, enters_other_directory, is_of_parallel};
 use crate::output::error::exit;
-use crate::output::job::exit_code_for_shell;
 use crate::output::render::{note, printable, shortened};
 use crate::session::Session;
 use crate::settings::state::StateFolder;
@@ -92,7 +92,7 @@ impl ShownNotes {
 }
 
 /// Shows the notes on the success of a job, or on the successes of its tasks or steps so far.
-pub(crate) fn show(job: &JobView) {
+pub fn show(job: &JobView) {
     let notes = if job.state == JobState::Succeeded && job.notes.is_none() { of_attempt(job) } else { of_parts(job) };
     let mut shown = SHOWN.lock();
     for placement in of_placement(job) {
@@ -104,19 +104,19 @@ pub(crate) fn show(job: &JobView) {
 }
 
 /// Shows the notes of a job that the command knows only from the event of its success.
-pub(super) fn show_of_event(job: ObjectId, title: &str, notes: &[Note]) {
+pub(crate) fn show_of_event(job: ObjectId, title: &str, notes: &[Note]) {
     let notes = CountedNote::of_job(notes, &job.to_string(), Some(title));
     SHOWN.lock().show(Level::JobOrArray, job, &notes, &OptionNames::SUBMIT, false);
 }
 
 /// Whether the attempt that stands for the job has a note of this kind.
-pub(crate) fn has(job: &JobView, kind: NoteKind) -> bool {
+pub fn has(job: &JobView, kind: NoteKind) -> bool {
     job.representative_attempt().is_some_and(|attempt| attempt.all_notes().iter().any(|note| note.kind == kind))
 }
 
 /// Says if a failed job ran without its directory, for commands that do not print the whole reason.
 /// `parallel` prints no reason at all, so it also names the files that have stayed on the node.
-pub(crate) fn show_missing_directory(job: &JobView) {
+pub fn show_missing_directory(job: &JobView) {
     let mut notes = of_attempt(job);
     notes.retain(|counted| {
         counted.note.kind == NoteKind::MissingDirectory || is_of_parallel(&job.spec) && counted.note.names_left_files()
@@ -144,7 +144,7 @@ pub(crate) fn suggest_sync(job: &JobView) {
 }
 
 /// Prints the withheld notes on directories that some node has. The jobs may have run on the wrong node then.
-pub(crate) async fn show_withheld(session: &Session) {
+pub async fn show_withheld(session: &Session) {
     let withheld = std::mem::take(&mut SHOWN.lock().withheld);
     for counted in withheld.into_values() {
         let Ok(client) = session.client() else { return };
@@ -157,7 +157,7 @@ pub(crate) async fn show_withheld(session: &Session) {
 }
 
 /// Drops the withheld note of a job whose directory no node has, so that [`show_withheld`] need not ask.
-pub(crate) fn drop_withheld(job: &JobView) {
+pub fn drop_withheld(job: &JobView) {
     SHOWN.lock().withheld.retain(|_, counted| counted.job != job.shown_id());
 }
 
@@ -172,17 +172,17 @@ pub(crate) fn show_rest() {
 }
 
 /// Describes all notes of the tasks or steps of a job.
-pub(crate) fn lines(job: &JobView) -> Vec<String> {
+pub fn lines(job: &JobView) -> Vec<String> {
     of_parts(job).iter().map(|counted| line_of(counted, options_of(job))).collect()
 }
 
 /// Returns the notes on the placement of an array, as its user should read them.
-pub(crate) fn of_placement(job: &JobView) -> Vec<PlacementNote> {
+pub fn of_placement(job: &JobView) -> Vec<PlacementNote> {
     placement_notes::worded(&job.placement_notes, options_of(job))
 }
 
 /// Returns the reason of a job without the notes that [`show`] prints.
-pub(crate) fn plain_reason(job: &JobView) -> &str {
+pub fn plain_reason(job: &JobView) -> &str {
     match remark_of(job) {
         Some(remark) if job.state == JobState::Succeeded => {
             job.reason.strip_suffix(remark).and_then(|rest| rest.strip_suffix(": ")).unwrap_or(&job.reason)
@@ -219,7 +219,7 @@ fn relevant(job: &JobView, mut notes: Vec<CountedNote>) -> Vec<CountedNote> {
 
 /// The option names of the command that has submitted the job.
 fn options_of(job: &JobView) -> &'static OptionNames {
-    if is_of_parallel(&job.spec) { &specs::OPTION_NAMES } else { &OptionNames::SUBMIT }
+    if is_of_parallel(&job.spec) { &OPTION_NAMES } else { &OptionNames::SUBMIT }
 }
 
 fn level_of(job: &JobView) -> Level {

@@ -8,19 +8,21 @@ use flockwork_views::{JobView, short_id};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::tz::TimeZoneDatabase;
 
+use super::advice::suggest_retry;
+use super::facts::exit_code_for_shell;
 use super::failure_summary::Failures;
-use crate::client::waiting::{Wanted, wait_for, wait_for_each};
-use crate::client::watcher::Watcher;
-use crate::client::{Client, notes};
+use super::notes;
+use super::waiting::{Wanted, wait_for, wait_for_each};
+use super::watcher::Watcher;
+use crate::http::Client;
 use crate::jobs::flow_steps::is_skipped_within;
 use crate::output::error::{Kind, Outcome, exit};
-use crate::output::job::exit_code_for_shell;
 use crate::output::render::note;
 
-pub(super) const READS_AT_ONCE: usize = 16;
+pub(crate) const READS_AT_ONCE: usize = 16;
 
 /// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed.
-pub(super) fn report_end(job: &JobView) -> u8 {
+pub fn report_end(job: &JobView) -> u8 {
     let code = exit_code_for_shell(job);
     if job.state != JobState::Succeeded {
         let (state, reason) = (job.state.as_str(), job.reason.as_str());
@@ -30,7 +32,7 @@ pub(super) fn report_end(job: &JobView) -> u8 {
             _ => format!("{} {state}: {reason}", job.id),
         });
         notes::suggest_sync(job);
-        crate::jobs::suggest_retry(job);
+        suggest_retry(job);
     } else if job.reused_from.is_some() {
         note(&format!("{} did not run: {}", job.short_id(), notes::plain_reason(job)));
     }
@@ -38,7 +40,7 @@ pub(super) fn report_end(job: &JobView) -> u8 {
 }
 
 /// Says when a new schedule runs next, and whether its runs depend on the current directory.
-pub(super) async fn report_schedule(client: &Client, id: ObjectId) {
+pub async fn report_schedule(client: &Client, id: ObjectId) {
     // The schedule is stored, whether or not this read succeeds.
     let Ok(JobView { spec, next_runs, .. }) = client.job(id).await else { return };
     let name = spec.schedule.as_ref().and_then(|schedule| schedule.time_zone.as_deref()).unwrap_or("UTC");
@@ -53,7 +55,7 @@ pub(super) async fn report_schedule(client: &Client, id: ObjectId) {
 }
 
 /// Waits until the arrays have ended, and reports how. `code` is the exit code if all of them succeed.
-pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8) -> Outcome {
+pub async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8) -> Outcome {
     // The first failure is the cause if later arrays were skipped.
     let mut of_arrays = exit::SUCCESS;
     for &id in arrays {
@@ -72,7 +74,7 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
 
 /// Shows the notes of the steps of a flow without an id, for which no node collects them. Returns the exit code that they
 /// call for.
-pub(super) async fn show_notes_of_steps(client: &Client, ids: &[ObjectId]) -> Outcome {
+pub async fn show_notes_of_steps(client: &Client, ids: &[ObjectId]) -> Outcome {
     let mut code = exit::SUCCESS;
     let mut reads = stream::iter(ids.to_vec()).map(|id| async move { client.job(id).await }).buffered(READS_AT_ONCE);
     while let Some(read) = reads.next().await {
@@ -114,7 +116,7 @@ async fn count_reused(client: &Client, array: ObjectId) -> Option<ReuseCount> {
 
 /// Says how many steps of an ended flow were reused, and how many of their tasks. An array counts if none of its tasks ran.
 /// Returns `None` if a step cannot be read.
-pub(super) async fn describe_reuse(client: &Client, ids: &[ObjectId]) -> Option<String> {
+pub async fn describe_reuse(client: &Client, ids: &[ObjectId]) -> Option<String> {
     let (mut steps, mut tasks) = (ReuseCount::default(), ReuseCount::default());
     let mut reads = stream::iter(ids.to_vec()).map(|id| async move { client.job(id).await }).buffered(READS_AT_ONCE);
     while let Some(step) = reads.try_next().await.ok()? {
@@ -133,7 +135,7 @@ pub(super) async fn describe_reuse(client: &Client, ids: &[ObjectId]) -> Option<
 
 /// Waits until many jobs have ended, and reports how. `selection` selects them in `ps`. `submitted` is their number, with
 /// those that were refused, and `code` the exit code if all of them succeed.
-pub(super) async fn report_many(
+pub async fn report_many(
     watcher: Watcher<'_>,
     selection: Option<String>,
     ids: &[ObjectId],

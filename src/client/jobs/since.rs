@@ -6,11 +6,10 @@ use flockwork_model::time::{Timestamp, duration};
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 
-use crate::output::render::{local_date_and_time, now, span};
-use crate::submit::warnings::warn;
+use crate::output::render::{local_date_and_time, now, span, warn};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Since {
+pub enum Since {
     /// The start moves with the time, as in `ps --watch`.
     Period(Duration),
     Time(Timestamp),
@@ -18,7 +17,7 @@ pub(super) enum Since {
 
 impl Since {
     /// Also says how an ambiguous text was read.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         if text.trim_end_matches('M').parse::<u32>().is_ok() {
             duration::parse(text)?;
         }
@@ -49,14 +48,14 @@ impl Since {
         time.map(Self::Time).or_else(|| duration::parse(text).ok().map(Self::Period))
     }
 
-    pub(super) fn start(self, now: Timestamp) -> Timestamp {
+    pub fn start(self, now: Timestamp) -> Timestamp {
         match self {
             Self::Period(period) => now - period,
             Self::Time(time) => time,
         }
     }
 
-    pub(super) fn period(self) -> Duration {
+    pub fn period(self) -> Duration {
         match self {
             Self::Period(period) => period,
             Self::Time(time) => now().since(time),

@@ -8,28 +8,28 @@ use flockwork_model::job::JobState;
 use flockwork_model::work::{Reach, Row};
 use flockwork_views::JobView;
 
-use crate::client::work::Works;
+use super::work::Works;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
 /// A row of the table, without its result.
 #[derive(Debug)]
-pub(super) struct Task {
-    pub(super) number: u32,
+pub struct Task {
+    pub number: u32,
     /// The id of the job that counts, as commands accept it.
-    pub(super) id: String,
+    pub id: String,
     /// The line of the task. `None` if the array has only numbers.
-    pub(super) input: Option<String>,
-    pub(super) state: JobState,
+    pub input: Option<String>,
+    pub state: JobState,
     /// `None` if the task was not created, or has expired.
-    pub(super) job: Option<JobView>,
-    pub(super) is_retry: bool,
+    pub job: Option<JobView>,
+    pub is_retry: bool,
     /// The array of that job, or the job itself if the task was retried alone.
-    pub(super) source: ObjectId,
+    pub source: ObjectId,
 }
 
 /// Returns all tasks of an array. If it is a retry, these are the tasks of the first array.
-pub(super) async fn tasks_of(works: &mut Works<'_>, named: &JobView, needs_files: bool) -> Result<Vec<Task>, Failure> {
+pub async fn tasks_of(works: &mut Works<'_>, named: &JobView, needs_files: bool) -> Result<Vec<Task>, Failure> {
     let mut work = works.members(named, Reach::Retries).await?;
     if let Some(earlier) = work.expired_source() {
         note(&format!("warning: the array retries some tasks of {earlier}, whose other tasks have expired"));
@@ -75,7 +75,7 @@ fn note_rows(rows: &[Row], text: &str, is_meant: impl Fn(&Row) -> bool) {
     }
 }
 
-pub(super) fn check_kind(job: &JobView) -> Result<(), Failure> {
+pub fn check_kind(job: &JobView) -> Result<(), Failure> {
     let id = job.short_id();
     let (what, hint) = if job.is_schedule() {
         ("is a schedule", format!("`flockwork ps {id}` lists its runs, and `flockwork job RUN` shows a result"))
@@ -93,4 +93,27 @@ pub(super) fn check_kind(job: &JobView) -> Result<(), Failure> {
     };
     Err(Failure::new(Kind::Refused, format!("results needs an array with a job for each task, but {id} {what}"))
         .with_hint(hint))
+}
+
+/// Returns the number of each task of an array, with the job that has its row.
+/// With `expects_ends`, a warning names the tasks that have not ended.
+pub async fn counted_jobs(
+    works: &mut Works<'_>,
+    array: &JobView,
+    expects_ends: bool,
+) -> Result<Vec<(u32, JobView)>, Failure> {
+    let tasks = tasks_of(works, array, true).await?;
+    let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
+    if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
+        note(&format!("these tasks were retried, so you get the files of their newest run: {numbers}"));
+    }
+    let failed: Vec<&Task> = tasks.iter().filter(|task| task.state == JobState::Failed).collect();
+    if let Some(numbers) = listed(failed.iter().map(|task| task.number.to_string()), failed.len()) {
+        note(&format!("warning: these tasks have failed, so their files may be incomplete: {numbers}"));
+    }
+    let open: Vec<&Task> = tasks.iter().filter(|task| !task.state.is_terminal() && !task.is_retry).collect();
+    if expects_ends && let Some(numbers) = listed(open.iter().map(|task| task.number.to_string()), open.len()) {
+        note(&format!("warning: these tasks have not ended: {numbers}; `fetch --follow` waits for their files"));
+    }
+    Ok(tasks.into_iter().filter_map(|task| Some((task.number, task.job?))).collect())
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use flockwork_model::array::group::refresh_interval;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_views::{JobStage, JobView};
+use flockwork_views::JobView;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde_json::Value;
 
 use super::watcher::{LONG_POLL_TIMEOUT, MAX_LONG_POLLS, Update, Watcher, wait_once};
-use super::{Client, outage};
+use crate::http::{Client, outage};
 use crate::output::error::Failure;
 use crate::output::progress::Progress;
 
@@ -30,15 +30,8 @@ pub(crate) enum Wanted {
     Unsuccessful,
 }
 
-impl Client {
-    /// Keeps later answers about a job as new as an event that has reported this state.
-    pub(crate) fn remember_state(&self, job: ObjectId, state: JobState) {
-        self.seen.lock().raise(job, JobStage::of(state));
-    }
-}
-
 /// Returns the jobs in the order of `ids`: when all have ended, or with their present states after `timeout`.
-pub(crate) async fn wait_for(
+pub async fn wait_for(
     client: &Client,
     ids: &[ObjectId],
     timeout: Option<Duration>,

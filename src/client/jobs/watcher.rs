@@ -17,22 +17,23 @@ use futures_util::stream::{self, FuturesUnordered, LocalBoxStream, StreamExt};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::call::read_answer;
-use super::events::{ChangedJob, Event};
-use super::{Client, Stream, job_warnings, notes};
+use super::{job_warnings, notes};
+use crate::http::call::read_answer;
+use crate::http::events::{ChangedJob, Event};
+use crate::http::{Client, Stream};
 use crate::output::error::{Failure, Kind};
 
 /// The maximum number of long polls at once. For so few jobs, no event stream is needed.
 pub(crate) const MAX_LONG_POLLS: usize = 16;
 
 /// How long one `/wait` request waits for the end of a job before the next one.
-pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The delay before the event stream is opened again.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) enum Update {
+pub enum Update {
     /// A watched job, also as the node has sent it. A job that has ended comes once, and is then no longer watched.
     Read(Box<(JobView, Value)>),
     /// Any job or task of the cluster has ended. A watched one is read next, unless the caller forgets it.
@@ -40,7 +41,7 @@ pub(crate) enum Update {
 }
 
 #[derive(Debug)]
-pub(crate) enum EventItem {
+pub enum EventItem {
     /// Earlier events may be missing.
     Gap,
     Ended(ChangedJob),
@@ -67,10 +68,11 @@ impl<'a> Requests<'a> {
     }
 }
 
-pub(crate) struct Watcher<'a> {
-    pub(crate) client: &'a Client,
+#[expect(missing_debug_implementations, reason = "it consists of futures")]
+pub struct Watcher<'a> {
+    pub client: &'a Client,
     /// How long a long poll waits before it is the next job's turn. A lower value gives more updates, and costs more requests.
-    pub(crate) poll_timeout: Duration,
+    pub poll_timeout: Duration,
     watched: BTreeSet<ObjectId>,
     /// Has each watched job.
     polls: Requests<'a>,
@@ -83,7 +85,7 @@ pub(crate) struct Watcher<'a> {
 
 impl<'a> Watcher<'a> {
     /// Opens the event stream only if long polls are too few for this number of jobs.
-    pub(crate) async fn for_jobs(client: &'a Client, count: usize) -> Self {
+    pub async fn for_jobs(client: &'a Client, count: usize) -> Self {
         if count > MAX_LONG_POLLS {
             Self::with_events(client).await
         } else {
@@ -92,7 +94,7 @@ impl<'a> Watcher<'a> {
     }
 
     /// Returns when the event stream is open. If it cannot be opened, the watcher tries again later.
-    pub(crate) async fn with_events(client: &'a Client) -> Self {
+    pub async fn with_events(client: &'a Client) -> Self {
         Self::new(client, job_ends(client).await)
     }
 
@@ -108,14 +110,14 @@ impl<'a> Watcher<'a> {
         }
     }
 
-    pub(crate) fn watch(&mut self, job: ObjectId) {
+    pub fn watch(&mut self, job: ObjectId) {
         if self.watched.insert(job) {
             self.polls.queued.push_back(job);
         }
     }
 
     /// Returns whether the job was watched.
-    pub(crate) fn forget(&mut self, job: ObjectId) -> bool {
+    pub fn forget(&mut self, job: ObjectId) -> bool {
         self.watched.remove(&job)
     }
 
@@ -124,7 +126,7 @@ impl<'a> Watcher<'a> {
     }
 
     /// Whether some watched jobs wait for their turn.
-    pub(crate) fn takes_turns(&self) -> bool {
+    pub fn takes_turns(&self) -> bool {
         self.watched.len() > MAX_LONG_POLLS
     }
 
@@ -139,7 +141,7 @@ impl<'a> Watcher<'a> {
     }
 
     /// Runs `work`, and keeps the events that arrive meanwhile.
-    pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+    pub async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         loop {
             tokio::select! {
@@ -149,7 +151,7 @@ impl<'a> Watcher<'a> {
         }
     }
 
-    pub(crate) async fn next(&mut self) -> Result<Update, Failure> {
+    pub async fn next(&mut self) -> Result<Update, Failure> {
         loop {
             let update = match self.early_events.pop_front() {
                 Some(event) => self.handle_event(event),
@@ -208,7 +210,7 @@ impl<'a> Watcher<'a> {
 }
 
 /// Reports the ends of all jobs and tasks of the cluster from now on. The stream never ends.
-pub(crate) async fn job_ends(client: &Client) -> LocalBoxStream<'_, EventItem> {
+pub async fn job_ends(client: &Client) -> LocalBoxStream<'_, EventItem> {
     stream::unfold((client.events().await.ok(), client), next_item).boxed_local()
 }
 
@@ -239,7 +241,7 @@ async fn next_item((mut open, client): Listener<'_>) -> Option<(EventItem, Liste
 }
 
 /// Replaces [`wait_once`] for a job that has succeeded, and came within another answer.
-pub(crate) fn accept_success(client: &Client, raw: &Value) -> Result<JobView, Failure> {
+pub fn accept_success(client: &Client, raw: &Value) -> Result<JobView, Failure> {
     let text = raw.to_string();
     client.seen.lock().handle_jobs(text.as_bytes());
     let job = read_answer(text.as_bytes())?;
@@ -248,11 +250,7 @@ pub(crate) fn accept_success(client: &Client, raw: &Value) -> Result<JobView, Fa
 }
 
 /// Returns the job as soon as it has ended, or its present state after `timeout`. Shows the warnings and notes of the node.
-pub(crate) async fn wait_once(
-    client: &Client,
-    id: ObjectId,
-    timeout: Option<Duration>,
-) -> Result<(JobView, Value), Failure> {
+pub async fn wait_once(client: &Client, id: ObjectId, timeout: Option<Duration>) -> Result<(JobView, Value), Failure> {
     let begun = Instant::now();
     loop {
         let left = timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));

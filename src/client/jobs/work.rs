@@ -11,8 +11,8 @@ use flockwork_model::work::{Fact, Graph, Need, Parts, Reach, Row, Search, Tasks,
 use flockwork_views::{JobView, ShortJobView, short_id};
 use futures_util::{StreamExt, stream};
 
-use super::Client;
-use super::job_list::{JobList, PAGE_SIZE};
+use crate::http::Client;
+use crate::http::job_list::{JobList, PAGE_SIZE};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
@@ -23,8 +23,9 @@ const MAX_PARALLEL_READS: usize = 8;
 const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Remembers the jobs that it has read.
-pub(crate) struct Works<'a> {
-    pub(crate) client: &'a Client,
+#[derive(Debug)]
+pub struct Works<'a> {
+    pub client: &'a Client,
     search: Search,
     jobs: BTreeMap<ObjectId, JobView>,
     /// The failures for jobs and tasks that were left out. `None` if such a failure ends the read.
@@ -32,16 +33,16 @@ pub(crate) struct Works<'a> {
 }
 
 impl<'a> Works<'a> {
-    pub(crate) fn new(client: &'a Client) -> Self {
+    pub fn new(client: &'a Client) -> Self {
         Self { client, search: Search::default(), jobs: BTreeMap::new(), gaps: None }
     }
 
     /// Until [`take_gaps`](Self::take_gaps), reads go on without the jobs and tasks for which no node answers.
-    pub(crate) fn accept_gaps(&mut self) {
+    pub fn accept_gaps(&mut self) {
         self.gaps = Some(RefCell::default());
     }
 
-    pub(crate) fn take_gaps(&mut self) -> Vec<Failure> {
+    pub fn take_gaps(&mut self) -> Vec<Failure> {
         self.gaps.take().unwrap_or_default().into_inner()
     }
 
@@ -52,7 +53,7 @@ impl<'a> Works<'a> {
     }
 
     /// Calls `take` for each task of an array, or each run of a schedule.
-    pub(crate) async fn for_each_task(&self, array: ObjectId, take: impl FnMut(JobView)) -> Result<(), Failure> {
+    pub async fn for_each_task(&self, array: ObjectId, take: impl FnMut(JobView)) -> Result<(), Failure> {
         if self.client.tasks(array).for_each(take).await?.is_empty() {
             return Ok(());
         }
@@ -60,12 +61,12 @@ impl<'a> Works<'a> {
     }
 
     /// Returns a member of a work that was read.
-    pub(crate) fn job(&self, id: ObjectId) -> Option<&JobView> {
+    pub fn job(&self, id: ObjectId) -> Option<&JobView> {
         self.jobs.get(&id)
     }
 
     /// Reads the work of a job, without tasks.
-    pub(crate) async fn members(&mut self, job: &JobView, reach: Reach) -> Result<Work, Failure> {
+    pub async fn members(&mut self, job: &JobView, reach: Reach) -> Result<Work, Failure> {
         let (client, named) = (self.client, job.id);
         self.add(job.clone());
         loop {
@@ -98,7 +99,7 @@ impl<'a> Works<'a> {
     }
 
     /// Adds all tasks to a work, and returns them.
-    pub(crate) async fn add_tasks(&self, work: &mut Work) -> Result<BTreeMap<ObjectId, JobView>, Failure> {
+    pub async fn add_tasks(&self, work: &mut Work) -> Result<BTreeMap<ObjectId, JobView>, Failure> {
         let mut all = BTreeMap::new();
         for array in work.arrays() {
             let mut tasks = Vec::new();
@@ -139,7 +140,7 @@ impl<'a> Works<'a> {
     }
 
     /// Whether a step or a flow has succeeded, with its retries.
-    pub(crate) async fn has_succeeded(&mut self, job: &JobView) -> Result<bool, Failure> {
+    pub async fn has_succeeded(&mut self, job: &JobView) -> Result<bool, Failure> {
         if job.state == JobState::Succeeded {
             return Ok(true);
         }
@@ -154,14 +155,14 @@ impl<'a> Works<'a> {
     }
 
     /// Returns the job whose files count for a schedule's run: the run itself, or a retry that has ended.
-    pub(crate) async fn counted_run(&mut self, run: JobView) -> Result<JobView, Failure> {
+    pub async fn counted_run(&mut self, run: JobView) -> Result<JobView, Failure> {
         let row = self.members(&run, Reach::Retries).await?.row(None);
         let counted = row.and_then(|row| self.job(row.for_reader(run.id, run.state).job)).cloned();
         Ok(counted.unwrap_or(run))
     }
 
     /// Whether retries have done all tasks that did not succeed in this ended array.
-    pub(crate) async fn is_repaired(&mut self, array: &JobView) -> Result<bool, Failure> {
+    pub async fn is_repaired(&mut self, array: &JobView) -> Result<bool, Failure> {
         let mut work = self.members(array, Reach::Retries).await?;
         if work.members().len() < 2 {
             return Ok(false);
@@ -195,7 +196,7 @@ impl<'a> Works<'a> {
 }
 
 /// Returns a sentence that names the newest retry of an ended job. It is only advice, so an error gives `None`.
-pub(crate) async fn newer_retry_text(client: &Client, job: &JobView) -> Option<String> {
+pub async fn newer_retry_text(client: &Client, job: &JobView) -> Option<String> {
     if !job.state.is_terminal() || !job.steps.is_empty() {
         return None;
     }
@@ -219,7 +220,7 @@ pub(crate) async fn newer_retry_text(client: &Client, job: &JobView) -> Option<S
     Some(format!("{} has a newer retry: {id} ({whole}{})", job.short_id(), retry.state.as_str()))
 }
 
-pub(crate) async fn note_newer_retry(client: &Client, job: &JobView) {
+pub async fn note_newer_retry(client: &Client, job: &JobView) {
     if let Some(text) = newer_retry_text(client, job).await {
         note(&text);
     }

@@ -8,7 +8,7 @@ use std::sync::{LazyLock, Once};
 use std::thread;
 use std::time::Duration;
 
-use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
+use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
@@ -44,7 +44,7 @@ fn hide_when_shared() {
 }
 
 /// Adds a progress bar to the terminal.
-pub(crate) fn add_bar(bar: ProgressBar) -> ProgressBar {
+pub fn add_bar(bar: ProgressBar) -> ProgressBar {
     static WATCH: Once = Once::new();
     if !BARS.is_hidden() {
         WATCH.call_once(|| drop(thread::Builder::new().spawn(hide_when_shared)));
@@ -65,6 +65,26 @@ pub(crate) async fn without_bars<T>(work: impl Future<Output = T>) -> T {
 }
 
 /// Runs `print`, which writes to the terminal. Progress bars are hidden meanwhile.
-pub(crate) fn beside_bars<T>(print: impl FnOnce() -> T) -> T {
+pub fn beside_bars<T>(print: impl FnOnce() -> T) -> T {
     BARS.suspend(print)
+}
+
+/// Shows a spinner on a terminal while `work` takes longer than a moment.
+pub async fn with_spinner<T>(message: &'static str, work: impl IntoFuture<Output = T>) -> T {
+    let mut work = std::pin::pin!(work.into_future());
+    if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
+        return done;
+    }
+    let spinner = add_bar(ProgressBar::new_spinner().with_message(message));
+    spinner.enable_steady_tick(Duration::from_millis(120));
+    let done = work.await;
+    spinner.finish_and_clear();
+    done
+}
+
+/// Shows how much of `bytes` was sent or received.
+pub fn progress_bar(bytes: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template("{prefix}{wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}")
+        .expect("the template is a valid constant");
+    add_bar(ProgressBar::new(bytes).with_style(style))
 }

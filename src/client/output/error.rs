@@ -4,32 +4,33 @@
 //!   or the developers (internal). The exit code follows from the kind.
 //! - A closed output pipe (`flockwork ps | head`) also ends a command as a [`Failure`], but its exit code is 0.
 
+use std::io::IsTerminal;
 use std::{fmt, io};
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::request::ErrorCause;
 use flockwork_views::ErrorView;
 
-use super::render::{printable, write_stderr};
+use super::render::{printable, wants_colour, write_stderr};
 
 /// The exit codes of the program. `run` and `wait` also return the exit code of the job.
 pub mod exit {
     pub const SUCCESS: u8 = 0;
     pub const FAILED: u8 = 1;
-    pub(crate) const USAGE: u8 = 2;
+    pub const USAGE: u8 = 2;
     pub(crate) const NOT_FOUND: u8 = 3;
-    pub(crate) const REFUSED: u8 = 4;
-    pub(crate) const UNREACHABLE: u8 = 5;
-    pub(crate) const LESS_DURABLE: u8 = 6;
-    pub(crate) const TIMED_OUT: u8 = 124;
+    pub const REFUSED: u8 = 4;
+    pub const UNREACHABLE: u8 = 5;
+    pub const LESS_DURABLE: u8 = 6;
+    pub const TIMED_OUT: u8 = 124;
     pub(crate) const INTERNAL: u8 = 125;
     /// The work has succeeded, but its result is not whole.
-    pub(crate) const INCOMPLETE: u8 = INTERNAL;
+    pub const INCOMPLETE: u8 = INTERNAL;
     pub const CANCELLED: u8 = 130;
     pub(crate) const DISCONNECTED: u8 = 255;
 
     /// Returns the code of a command that has two outcomes. [`INCOMPLETE`] replaces only 0. Of other failures, the first counts.
-    pub(crate) fn combined(first: u8, second: u8) -> u8 {
+    pub fn combined(first: u8, second: u8) -> u8 {
         if matches!(first, SUCCESS | INCOMPLETE) && second != SUCCESS { second } else { first }
     }
 }
@@ -60,15 +61,15 @@ pub enum Kind {
 /// An error that ends a command.
 #[derive(Debug)]
 pub struct Failure {
-    pub(crate) kind: Kind,
+    pub kind: Kind,
     /// The cause that a node has given for its refusal.
-    pub(crate) cause: Option<ErrorCause>,
+    pub cause: Option<ErrorCause>,
     /// The error, on one line.
     pub message: String,
     /// Advice on how to correct the error.
     pub hint: Option<String>,
     /// The field of the request that a node has refused.
-    pub(crate) field: Option<String>,
+    pub field: Option<String>,
 }
 
 impl Failure {
@@ -80,7 +81,7 @@ impl Failure {
         Self::new(Kind::Usage, message)
     }
 
-    pub(crate) fn internal(message: impl Into<String>) -> Self {
+    pub fn internal(message: impl Into<String>) -> Self {
         Self::new(Kind::Internal, message)
     }
 
@@ -90,7 +91,7 @@ impl Failure {
     }
 
     /// Says how to follow submitted jobs again, if the cluster has gone out of reach.
-    pub(crate) fn while_waiting_for(self, ids: &[ObjectId]) -> Self {
+    pub fn while_waiting_for(self, ids: &[ObjectId]) -> Self {
         match ids {
             _ if self.kind != Kind::Unreachable => self,
             [id] => self.with_hint(format!("the job is not affected: `flockwork wait {id}` waits again")),
@@ -99,7 +100,7 @@ impl Failure {
     }
 
     /// Returns the exit code for this kind of failure.
-    pub(crate) fn exit_code(&self) -> u8 {
+    pub fn exit_code(&self) -> u8 {
         match self.kind {
             Kind::Failed => exit::FAILED,
             Kind::Usage => exit::USAGE,
@@ -153,10 +154,24 @@ impl From<anyhow::Error> for Failure {
 pub type Outcome = Result<u8, Failure>;
 
 /// Prints the message and the hint of a failure to standard error.
-pub(crate) fn print_failure(failure: &Failure) {
+pub fn print_failure(failure: &Failure) {
     let mut text = format!("error: {}\n", printable(&failure.message));
     if let Some(hint) = &failure.hint {
         text.push_str(&format!("hint: {}\n", printable(hint)));
     }
     write_stderr(&text);
+}
+
+/// Returns the message about wrong arguments, with colours for a terminal.
+pub fn error_text(error: &clap::Error) -> String {
+    let text = error.render();
+    if wants_colour(io::stderr().is_terminal()) { text.ansi().to_string() } else { text.to_string() }
+}
+
+/// Returns the message about an invalid value. Rust's messages about invalid numbers do not say what is allowed, so
+/// they are replaced.
+pub fn value_error_text(error: &clap::Error) -> String {
+    error_text(error)
+        .replace("invalid digit found in string", "it must be a whole number")
+        .replace("number too large to fit in target type", "the number is too large")
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 /// The option of the commands that print one result for each job or file.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct JsonArrayOption {
+pub struct JsonArrayOption {
     /// Print all results as one JSON array, instead of the format in -o
     #[arg(long)]
     json_array: bool,
@@ -18,7 +18,7 @@ pub(crate) struct JsonArrayOption {
 
 /// The results of a command so far.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct JsonArray(Arc<Mutex<Vec<Value>>>);
+pub struct JsonArray(Arc<Mutex<Vec<Value>>>);
 
 impl JsonArray {
     pub(crate) fn push(&self, result: Value) {

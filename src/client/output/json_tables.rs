@@ -12,7 +12,7 @@ const MAX_ITEMS: usize = 24;
 const PERCENT_SUFFIX: &str = "_percent";
 
 /// Returns `value` as text: plain values first, then lists and objects under their own headings.
-pub(crate) fn format_answer(printer: Printer, value: &Value) -> String {
+pub fn format_answer(printer: Printer, value: &Value) -> String {
     let Some(fields) = value.as_object() else { return plain(value) };
     let is_flat = |value: &Value| is_node(value) || (!value.is_object() && !is_table(value));
     let shown = |value: &&(&String, &Value)| !value.1.is_null();

@@ -11,13 +11,13 @@ use super::render::{add_bar, span};
 
 /// A progress bar that shows how many jobs have ended. It is hidden if standard error is no terminal.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub struct Progress {
     bar: ProgressBar,
     unsuccessful: usize,
 }
 
 impl Progress {
-    pub(crate) fn new(jobs: usize) -> Self {
+    pub fn new(jobs: usize) -> Self {
         let bar = if !std::io::stderr().is_terminal() {
             ProgressBar::hidden()
         } else if jobs == 1 {
@@ -36,12 +36,12 @@ impl Progress {
         Self { bar, unsuccessful: 0 }
     }
 
-    pub(crate) fn add(&self, jobs: usize) {
+    pub fn add(&self, jobs: usize) {
         self.bar.inc_length(jobs as u64);
     }
 
     /// Counts a further job that has ended.
-    pub(crate) fn count_next(&mut self, state: JobState) {
+    pub fn count_next(&mut self, state: JobState) {
         if state != JobState::Succeeded {
             self.unsuccessful += 1;
             self.bar.set_message(format!(", {} failed", self.unsuccessful));

@@ -2,12 +2,12 @@
 
 use std::io::{self, IsTerminal};
 
-pub(crate) fn can_ask() -> bool {
+pub fn can_ask() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 /// Blocks until the user answers. The default is no.
-pub(crate) fn confirm(question: &str) -> io::Result<bool> {
+pub fn confirm(question: &str) -> io::Result<bool> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;

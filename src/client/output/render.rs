@@ -5,20 +5,22 @@
 //!   terminal.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use console::{Term, measure_text_width};
-pub(crate) use flockwork_io::clock::wall as now;
+pub use flockwork_io::clock::wall as now;
 use flockwork_io::journal::{Level, Stderr};
 use flockwork_model::attempt::Phase;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterState;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-pub(crate) use super::bars::{add_bar, beside_bars};
+pub use super::bars::{add_bar, beside_bars};
 use super::columns::{Column, GAP, MIN_TEXT_WIDTH, fit_columns, push_row, split_columns, text_width};
 
 /// The format of the output.
@@ -42,7 +44,7 @@ pub enum OutputForm {
 #[derive(Debug, Clone, Copy)]
 pub struct Printer {
     /// Whether the command goes on when nobody reads its output any more, as after `| head`.
-    pub(crate) outlasts_reader: bool,
+    pub outlasts_reader: bool,
     /// The requested format.
     pub form: OutputForm,
     colour: bool,
@@ -52,7 +54,7 @@ pub struct Printer {
 
 /// A colour, named by its meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tone {
+pub enum Tone {
     Plain,
     Good,
     Busy,
@@ -73,7 +75,7 @@ impl Tone {
         }
     }
 
-    pub(crate) fn of_job(state: JobState) -> Self {
+    pub fn of_job(state: JobState) -> Self {
         match state {
             JobState::Pending => Self::Plain,
             JobState::Running => Self::Busy,
@@ -83,7 +85,7 @@ impl Tone {
         }
     }
 
-    pub(crate) fn of_cluster(state: ClusterState) -> Self {
+    pub fn of_cluster(state: ClusterState) -> Self {
         match state {
             ClusterState::Converged => Self::Good,
             ClusterState::Converging => Self::Busy,
@@ -91,7 +93,7 @@ impl Tone {
         }
     }
 
-    pub(crate) fn of_phase(phase: Phase) -> Self {
+    pub fn of_phase(phase: Phase) -> Self {
         match phase {
             Phase::Claimed | Phase::Running => Self::Busy,
             Phase::Lost | Phase::Failed => Self::Bad,
@@ -101,7 +103,7 @@ impl Tone {
     }
 
     /// Returns the tone for the state of a node, as the API names it.
-    pub(crate) fn of_node(state: &str) -> Self {
+    pub fn of_node(state: &str) -> Self {
         match state {
             "alive" => Self::Good,
             "suspect" | "draining" | "joining" | "returning" | "read_only" => Self::Busy,
@@ -113,14 +115,13 @@ impl Tone {
 
 impl Printer {
     /// Creates a printer that uses colours only if standard output is a terminal and the user wants them.
-    pub(crate) fn new(form: OutputForm) -> Self {
+    pub fn new(form: OutputForm) -> Self {
         let columns = Term::stdout().size_checked().map(|(_, columns)| usize::from(columns).max(1));
-        Self { form, colour: wants_colour(io::stdout().is_terminal()), columns, outlasts_reader: false }
+        Self { colour: wants_colour(io::stdout().is_terminal()), columns, ..Self::plain(form) }
     }
 
     /// Creates a printer without colours.
-    #[cfg(test)]
-    pub(crate) fn plain(form: OutputForm) -> Self {
+    pub fn plain(form: OutputForm) -> Self {
         Self { form, colour: false, columns: None, outlasts_reader: false }
     }
 
@@ -130,7 +131,7 @@ impl Printer {
     }
 
     /// Returns `text` in a tone, or unchanged without colours.
-    pub(crate) fn paint(self, text: &str, tone: Tone) -> String {
+    pub fn paint(self, text: &str, tone: Tone) -> String {
         if self.colour && tone != Tone::Plain { format!("{}{text}\x1b[0m", tone.code()) } else { text.to_owned() }
     }
 
@@ -143,7 +144,7 @@ impl Printer {
     }
 
     /// True if tables are fitted into a terminal.
-    pub(crate) fn has_width(self) -> bool {
+    pub fn has_width(self) -> bool {
         self.columns.is_some()
     }
 
@@ -166,12 +167,12 @@ impl Printer {
     }
 
     /// Prints sentences for people.
-    pub(crate) fn message(self, text: &str) -> io::Result<()> {
+    pub fn message(self, text: &str) -> io::Result<()> {
         self.line(&self.wrapped(text))
     }
 
     /// Prints one JSON value in the requested format.
-    pub(crate) fn json(self, value: &Value) -> io::Result<()> {
+    pub fn json(self, value: &Value) -> io::Result<()> {
         match self.form {
             OutputForm::Jsonl => self.line(&value.to_string()),
             OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Id => {
@@ -181,13 +182,13 @@ impl Printer {
     }
 
     /// Prints a table: a header, and rows of cells that may be painted. `texts` names the columns of free text.
-    pub(crate) fn table(self, header: &[&str], texts: &[&str], rows: Vec<Vec<String>>) -> io::Result<()> {
+    pub fn table(self, header: &[&str], texts: &[&str], rows: Vec<Vec<String>>) -> io::Result<()> {
         self.line(&self.format_table(header, texts, rows))
     }
 
     /// Returns a table as text. No cell takes two lines. On a narrow terminal, columns of free text are cut first, with
     /// `…`. Then other columns are left out, from the right, and the header ends with `…`.
-    pub(crate) fn format_table(self, header: &[&str], texts: &[&str], rows: Vec<Vec<String>>) -> String {
+    pub fn format_table(self, header: &[&str], texts: &[&str], rows: Vec<Vec<String>>) -> String {
         self.format_rows(header, texts, rows.iter().map(|row| row.iter().map(String::as_str)))
     }
 
@@ -240,7 +241,7 @@ impl Printer {
 
     /// Returns a name and its value. A value that is too long continues on the next line. `name_width` is the width of
     /// the longest name in the list.
-    pub(crate) fn format_field(self, name: &str, name_width: usize, value: &str) -> String {
+    pub fn format_field(self, name: &str, name_width: usize, value: &str) -> String {
         let indent = name_width + GAP;
         let value = match self.columns {
             Some(columns) if columns > indent + MIN_TEXT_WIDTH => wrap_text(value, columns - indent),
@@ -294,7 +295,7 @@ pub fn note(text: &str) {
 
 /// Writes complete lines to standard error. Progress bars are hidden meanwhile. Errors are ignored, because there is no
 /// other place to report them.
-pub(crate) fn write_stderr(lines: &str) {
+pub fn write_stderr(lines: &str) {
     // The size of a terminal is unknown for a file or a pipe, so programs get whole lines.
     let lines = wrap_lines(lines, Term::stderr().size_checked().map(|(_, columns)| usize::from(columns)));
     let level = match lines.trim_start_matches("flockwork: ").split_once(':') {
@@ -336,7 +337,7 @@ pub fn printable(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns `text` with control characters escaped, cut to `width` characters. A cut text ends with `…`.
-pub(crate) fn shortened(text: &str, width: usize) -> String {
+pub fn shortened(text: &str, width: usize) -> String {
     let text = printable(text);
     if text.chars().count() <= width {
         return text.into_owned();
@@ -345,12 +346,12 @@ pub(crate) fn shortened(text: &str, width: usize) -> String {
 }
 
 /// Returns the items with commas between them.
-pub(crate) fn joined(items: &[impl ToString]) -> String {
+pub fn joined(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns a duration as short text: `0.4s`, `12s`, `3m05s`, `2h10m` or `4d`.
-pub(crate) fn span(duration: Duration) -> String {
+pub fn span(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         0..10 => format!("{:.1}s", duration.as_secs_f64()),
@@ -362,7 +363,7 @@ pub(crate) fn span(duration: Duration) -> String {
 }
 
 /// Returns the time between two moments as text. Empty if one is missing.
-pub(crate) fn span_between(from: Option<Timestamp>, to: Option<Timestamp>) -> String {
+pub fn span_between(from: Option<Timestamp>, to: Option<Timestamp>) -> String {
     match (from, to) {
         (Some(from), Some(to)) => span(to.since(from)),
         _ => String::new(),
@@ -370,11 +371,11 @@ pub(crate) fn span_between(from: Option<Timestamp>, to: Option<Timestamp>) -> St
 }
 
 /// Returns the local time of day, such as `16:52:28`.
-pub(crate) fn local_time(at: Timestamp) -> String {
+pub fn local_time(at: Timestamp) -> String {
     format_local(at, "%H:%M:%S")
 }
 
-pub(crate) fn local_date_and_time(at: Timestamp) -> String {
+pub fn local_date_and_time(at: Timestamp) -> String {
     format_local(at, "%Y-%m-%d %H:%M")
 }
 
@@ -382,6 +383,23 @@ fn format_local(at: Timestamp, format: &str) -> String {
     let ms = i64::try_from(at.unix_ms()).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);
     time.to_zoned_datetime(jiff::tz::TimeZone::system()).strftime(format).to_string()
+}
+
+/// Prints each warning once, because many specs can have the same value.
+pub fn warn(text: String) {
+    static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let warning = format!("warning: {text}");
+    if SHOWN.lock().insert(text) {
+        note(&warning);
+    }
+}
+
+/// Returns `word`, quoted for a shell if necessary.
+pub fn quoted(word: &str) -> String {
+    // The library also quotes `=` and `,`, which are harmless in an argument, and would clutter each `--name=value`.
+    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=@,".contains(c));
+    // Only a NUL character cannot be quoted, and no argument of a program has one.
+    if is_plain { word.to_owned() } else { shlex::try_quote(word).unwrap_or_default().into_owned() }
 }
 
 #[cfg(test)]

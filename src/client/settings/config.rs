@@ -30,22 +30,22 @@ use flockwork_model::config::{Profile, Timing};
 use serde::{Deserialize, Serialize};
 
 use super::login::Login;
+use super::node::NodeTable;
 use super::state::{StateFolder, user_folder};
 use super::text::{self, one_line};
-use crate::node::settings::NodeTable;
 use crate::output::error::Failure;
 use crate::output::render::{OutputForm, note};
 
 /// The settings file.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct SettingsFile {
+pub struct SettingsFile {
     pub(crate) addr: Option<OneOrMany>,
-    pub(crate) output: Option<OutputForm>,
-    pub(crate) on_failure: Option<String>,
-    pub(crate) on_end: Option<String>,
+    pub output: Option<OutputForm>,
+    pub on_failure: Option<String>,
+    pub on_end: Option<String>,
     pub(crate) node_software: Option<bool>,
-    pub(crate) node: NodeTable,
+    pub node: NodeTable,
 }
 
 /// `addr = "a,b"` or `addr = ["a", "b"]`.
@@ -68,7 +68,7 @@ impl OneOrMany {
 /// The source of a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Source {
+pub enum Source {
     Flag,
     Environment,
     File,
@@ -99,25 +99,25 @@ impl fmt::Display for Source {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Setting<T> {
     pub value: T,
-    pub(crate) source: Source,
+    pub source: Source,
 }
 
 impl<T> Setting<T> {
     /// Changes the value, and keeps the source.
-    pub(crate) fn map<U>(self, change: impl FnOnce(T) -> U) -> Setting<U> {
+    pub fn map<U>(self, change: impl FnOnce(T) -> U) -> Setting<U> {
         Setting { value: change(self.value), source: self.source }
     }
 }
 
 /// The command line and the settings file, from which settings are read.
 #[derive(Debug)]
-pub(crate) struct Sources<'a> {
+pub struct Sources<'a> {
     /// The arguments of the current command.
     matches: &'a ArgMatches,
     /// Content of the settings file. Empty if there is no file.
-    pub(crate) file: SettingsFile,
+    pub file: SettingsFile,
     /// Path of the settings file.
-    pub(crate) path: Option<PathBuf>,
+    pub path: Option<PathBuf>,
     /// Whether the user has named the settings file.
     is_named: bool,
     /// The names of the settings in the file's table `[node]`.
@@ -128,7 +128,7 @@ pub(crate) struct Sources<'a> {
 
 impl<'a> Sources<'a> {
     /// Reads the settings file `named`, or else the user's settings file if it exists.
-    pub(crate) fn read(matches: &'a ArgMatches, named: Option<&Path>) -> Result<Self, Failure> {
+    pub fn read(matches: &'a ArgMatches, named: Option<&Path>) -> Result<Self, Failure> {
         let path = match named {
             Some(named) => Some(named.to_owned()),
             None => user_folder("XDG_CONFIG_HOME", ".config").map(|f| f.join("config.toml")).filter(|p| p.exists()),
@@ -138,24 +138,24 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the same sources with other arguments. Those with the ids in `remembered` come from an earlier start.
-    pub(crate) fn with_remembered<'b>(&self, matches: &'b ArgMatches, remembered: BTreeSet<String>) -> Sources<'b> {
+    pub fn with_remembered<'b>(&self, matches: &'b ArgMatches, remembered: BTreeSet<String>) -> Sources<'b> {
         let (file, path, node_keys) = (self.file.clone(), self.path.clone(), self.node_keys.clone());
         Sources { matches, file, path, is_named: self.is_named, node_keys, remembered }
     }
 
     /// Whether the table `[node]` of the settings file has this setting.
-    pub(crate) fn file_has_node_setting(&self, id: &str) -> bool {
+    pub fn file_has_node_setting(&self, id: &str) -> bool {
         self.node_keys.contains(id)
     }
 
     /// Whether the user has named a file with settings of a node.
-    pub(crate) fn has_named_node_settings(&self) -> bool {
+    pub fn has_named_node_settings(&self) -> bool {
         self.is_named && !self.node_keys.is_empty()
     }
 
     /// Selects the value of one setting. `id` is the name of its argument in `clap`, and `given` the value from the
     /// command line or the environment.
-    pub(crate) fn settle<T>(&self, id: &str, given: Option<T>, file: Option<T>, default: T) -> Setting<T> {
+    pub fn settle<T>(&self, id: &str, given: Option<T>, file: Option<T>, default: T) -> Setting<T> {
         match (given, file) {
             (Some(value), _) if self.remembered.contains(id) => Setting { value, source: Source::Remembered },
             (Some(value), _) => {
@@ -167,7 +167,7 @@ impl<'a> Sources<'a> {
         }
     }
 
-    pub(crate) fn node_software(&self) -> Result<Setting<bool>, Failure> {
+    pub fn node_software(&self) -> Result<Setting<bool>, Failure> {
         const VARIABLE: &str = "FLOCKWORK_NODE_SOFTWARE";
         match std::env::var(VARIABLE).unwrap_or_default().as_str() {
             "" => Ok(self.settle("node_software", None, self.file.node_software, false)),
@@ -180,7 +180,7 @@ impl<'a> Sources<'a> {
     /// Returns the addresses of the nodes to talk to. The default is those of the token. Without a token, it is this
     /// machine's default port, followed by the nodes of the local cluster that this user runs now. The first node that
     /// answers is used.
-    pub(crate) fn addresses(
+    pub fn addresses(
         &self,
         given: Option<Vec<String>>,
         login: Option<&Login>,
@@ -221,7 +221,7 @@ fn read_file(path: &Path) -> Result<(SettingsFile, BTreeSet<String>), Failure> {
 /// Replaces `~` at the beginning of a path by the home directory. No shell does this in a file, or after `=`.
 ///
 /// Version 0.2.0 created a directory with the name `~`. If the path exists in this sense, it stays.
-pub(crate) fn with_home(path: PathBuf) -> PathBuf {
+pub fn with_home(path: PathBuf) -> PathBuf {
     let (Ok(rest), Some(home)) = (path.strip_prefix("~"), std::env::home_dir()) else { return path };
     if path.exists() {
         note(&format!("warning: {} is used below the current directory, because it exists there", path.display()));
@@ -231,7 +231,7 @@ pub(crate) fn with_home(path: PathBuf) -> PathBuf {
 }
 
 /// Returns the timings of `profile`, changed by those of the settings file.
-pub(crate) fn timing(profile: Profile, changes: &toml::Table) -> Result<Timing, Failure> {
+pub fn timing(profile: Profile, changes: &toml::Table) -> Result<Timing, Failure> {
     let wrong = |error: &dyn fmt::Display| Failure::usage(format!("[node.timing]: {}", one_line(&error.to_string())));
     let mut table = toml::Table::try_from(Timing::of(profile)).map_err(|error| wrong(&error))?;
     table.extend(changes.clone());

@@ -8,19 +8,19 @@ use super::state::StateFolder;
 use crate::output::error::Failure;
 
 /// The environment variable with the token.
-pub(crate) const TOKEN_VARIABLE: &str = "FLOCKWORK_TOKEN";
+pub const TOKEN_VARIABLE: &str = "FLOCKWORK_TOKEN";
 
 /// A token, and where it is used.
 #[derive(Debug, Clone)]
-pub(crate) struct Login {
-    pub(crate) token: Token,
+pub struct Login {
+    pub token: Token,
     /// Whether the token comes from the environment. It is then used for every node.
-    pub(crate) is_from_environment: bool,
+    pub is_from_environment: bool,
 }
 
 impl Login {
     /// Returns the token from the environment, else that of the last `flockwork login`.
-    pub(crate) fn read(state: &StateFolder) -> Result<Option<Self>, Failure> {
+    pub fn read(state: &StateFolder) -> Result<Option<Self>, Failure> {
         match std::env::var(TOKEN_VARIABLE).ok().filter(|text| !text.is_empty()) {
             Some(text) => {
                 let token = text.parse().map_err(|error| Failure::usage(format!("{TOKEN_VARIABLE}: {error}")))?;

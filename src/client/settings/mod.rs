@@ -1,9 +1,13 @@
 //! Reads the settings and text files of the user, and keeps state between commands.
 
-pub(super) mod config;
-pub(super) mod login;
-pub(super) mod os_user;
-pub(super) mod shared_home;
-pub(super) mod ssh_hosts;
-pub(super) mod state;
-pub(super) mod text;
+pub mod config;
+pub mod hooks;
+pub mod login;
+pub mod node;
+pub mod os_user;
+mod period;
+pub mod shared_home;
+pub mod ssh_hosts;
+pub mod state;
+pub mod text;
+pub mod values;

@@ -9,9 +9,8 @@ use clap::builder::FalseyValueParser;
 use serde::{Deserialize, Serialize};
 
 use super::period;
-use crate::access::invites;
+use super::values::{key_value, named_resource};
 use crate::settings::config::{Setting, Source, Sources};
-use crate::submit::job_options::{key_value, named_resource};
 use flockwork_io::gpus::GpuList;
 use flockwork_io::node_options::{
     DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, DEFAULT_MAX_TTL,
@@ -20,6 +19,9 @@ use flockwork_io::node_options::{
 use flockwork_model::config::{DEFAULT_RETENTION, Profile};
 use flockwork_model::resources::{Cpus, Memory};
 use flockwork_model::time::duration;
+
+/// The environment variable with the invite of a node.
+pub const JOIN_VARIABLE: &str = "FLOCKWORK_JOIN";
 
 /// Each option has the form `name: Flag => Value as "module" = default;`.
 ///
@@ -30,17 +32,17 @@ macro_rules! node_options {
         /// The settings of a node, as flags and environment variables.
         #[derive(Debug, Clone, Args)]
         #[command(next_help_heading = "Node")]
-        pub(crate) struct NodeFlags {
-            $($(#[$($attribute)*])* pub(super) $name: $flag $(<$inner>)?,)*
+        pub struct NodeFlags {
+            $($(#[$($attribute)*])* pub $name: $flag $(<$inner>)?,)*
         }
 
         /// The table `[node]` of the settings file. A missing key has its default.
         #[derive(Debug, Clone, PartialEq, Deserialize)]
         #[serde(default, deny_unknown_fields, expecting = "a table of settings")]
-        pub(crate) struct NodeTable {
-            $($($(#[serde(with = $with)])? pub(super) $name: $value,)?)*
+        pub struct NodeTable {
+            $($($(#[serde(with = $with)])? pub(crate) $name: $value,)?)*
             /// Timings that replace those of the profile.
-            pub(super) timing: toml::Table,
+            pub timing: toml::Table,
         }
 
         impl Default for NodeTable {
@@ -56,7 +58,7 @@ macro_rules! node_options {
         }
 
         impl NodeSettings {
-            pub(super) fn settle(flags: NodeFlags, sources: &Sources<'_>) -> Self {
+            pub fn settle(flags: NodeFlags, sources: &Sources<'_>) -> Self {
                 let table = sources.file.node.clone();
                 Self {
                     $($($name: settle::<$value>(sources, stringify!($name), flags.$name.given(), table.$name),)?)*
@@ -64,7 +66,7 @@ macro_rules! node_options {
             }
 
             /// Returns every setting with its name in the settings file, its value and its source.
-            pub(super) fn into_entries(self) -> Vec<(&'static str, Option<serde_json::Value>, Source)> {
+            pub fn into_entries(self) -> Vec<(&'static str, Option<serde_json::Value>, Source)> {
                 vec![$($({
                     #[derive(Serialize)]
                     struct Shown($(#[serde(with = $with)])? $value);
@@ -98,7 +100,7 @@ node_options! {
     seeds: Option<Vec<String>> => Vec<String> = Vec::new();
     /// Invite of the cluster to join at the first start, as `flockwork invite` prints it; - reads it from standard
     /// input
-    #[arg(long, value_name = "INVITE", env = invites::JOIN_VARIABLE, hide_env_values = true)]
+    #[arg(long, value_name = "INVITE", env = JOIN_VARIABLE, hide_env_values = true)]
     join: Option<String>;
     /// Forget the options that the data directory remembers from earlier starts
     #[arg(long)]

@@ -1,7 +1,7 @@
 //! Finds the name of the OS user who runs the command.
 
 /// Returns the name of the user who runs this command, or else the number.
-pub(crate) fn user() -> String {
+pub fn user() -> String {
     let id = rustix::process::getuid().as_raw().to_string();
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
     // Programs that ask for the jobs of a user take the name from here. Services and containers often lack `USER`.

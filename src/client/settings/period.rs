@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use flockwork_model::time::duration;
-pub(super) use flockwork_model::time::duration::serialize;
+pub(crate) use flockwork_model::time::duration::serialize;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-use crate::submit::warnings::warn;
+use crate::output::render::warn;
 
-pub(super) fn parse(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse(text: &str) -> Result<Duration, String> {
     duration::parse(text).or_else(|why| {
         let months = text.replace('M', "months");
         let period = duration::parse(&months).map_err(|_| why)?;
@@ -20,7 +20,7 @@ pub(super) fn parse(text: &str) -> Result<Duration, String> {
     })
 }
 
-pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     let value = toml::Value::deserialize(deserializer)?;
     if let Some(text) = value.as_str() {
         return parse(text).map_err(D::Error::custom);

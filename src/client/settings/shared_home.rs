@@ -75,7 +75,7 @@ impl Identity {
 }
 
 /// Returns the path of this machine's file or directory `name` in `folder`. Changes nothing.
-pub(crate) fn own_path(folder: &Path, name: &str) -> PathBuf {
+pub fn own_path(folder: &Path, name: &str) -> PathBuf {
     let machine = Identity::of_this_machine();
     let separate = folder.join(format!("{name}@{}", machine.label()));
     let is_foreign = owner(folder).is_some_and(|owner| !machine.owns(folder, &owner));
@@ -83,7 +83,7 @@ pub(crate) fn own_path(folder: &Path, name: &str) -> PathBuf {
 }
 
 /// Makes this machine the owner of `folder`, unless another one is. Call it before the first write to an [`own_path`].
-pub(crate) fn claim(folder: &Path) -> io::Result<()> {
+pub fn claim(folder: &Path) -> io::Result<()> {
     let (machine, file) = (Identity::of_this_machine(), folder.join(OWNER_FILE));
     let content = serde_json::to_vec(&machine)?;
     match owner(folder) {
@@ -109,7 +109,7 @@ pub(crate) fn claim(folder: &Path) -> io::Result<()> {
 }
 
 /// Removes a folder that has nothing but the claim and the file `note`.
-pub(crate) fn remove_if_unused(folder: &Path, note: &str) {
+pub fn remove_if_unused(folder: &Path, note: &str) {
     let mut entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     if entries.all(|entry| entry.file_name() == OWNER_FILE || entry.file_name() == note) {
         // These files do no harm if they stay.
@@ -119,7 +119,7 @@ pub(crate) fn remove_if_unused(folder: &Path, note: &str) {
 }
 
 /// Returns the paths that `name` has in `folder` for all machines.
-pub(crate) fn all_paths(folder: &Path, name: &str) -> Vec<PathBuf> {
+pub fn all_paths(folder: &Path, name: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let entries = entries.filter(|entry| entry.file_name().to_string_lossy().split('@').next() == Some(name));
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();

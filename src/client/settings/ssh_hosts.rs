@@ -14,7 +14,7 @@ use super::state::user_folder;
 /// How commands reach the nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Way {
+pub enum Way {
     #[default]
     Direct,
     Ssh,
@@ -22,7 +22,7 @@ pub(crate) enum Way {
 
 /// A host as `add` or `login --ssh` has reached it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SshHost {
+pub struct SshHost {
     pub(crate) name: String,
     /// The values of `--ssh-option`.
     pub(crate) options: Vec<String>,
@@ -31,27 +31,27 @@ pub(crate) struct SshHost {
 }
 
 impl SshHost {
-    pub(crate) fn new(name: &str, options: &[String]) -> Self {
+    pub fn new(name: &str, options: &[String]) -> Self {
         let directory = std::env::current_dir().ok().filter(|path| path.to_str().is_some()).unwrap_or_default();
         Self { name: name.to_owned(), options: options.to_vec(), directory }
     }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct SshHosts {
-    pub(crate) way: Way,
+pub struct SshHosts {
+    pub way: Way,
     /// Each host with the address that its node has in the login. The host that has worked last is the first.
-    pub(crate) hosts: Vec<(String, SshHost)>,
+    pub hosts: Vec<(String, SshHost)>,
 }
 
 impl SshHosts {
     /// A damaged file counts as none.
-    pub(crate) fn read(cluster: KeyId) -> Self {
+    pub fn read(cluster: KeyId) -> Self {
         let stored = path(cluster).and_then(std::fs::read).ok();
         stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
     }
 
-    pub(crate) fn update(cluster: KeyId, change: impl FnOnce(&mut Self)) -> io::Result<()> {
+    pub fn update(cluster: KeyId, change: impl FnOnce(&mut Self)) -> io::Result<()> {
         let mut stored = Self::read(cluster);
         change(&mut stored);
         let path = path(cluster)?;
@@ -61,7 +61,7 @@ impl SshHosts {
         private::replace(&path, &serde_json::to_vec_pretty(&stored)?)
     }
 
-    pub(crate) fn remove(cluster: KeyId) -> io::Result<()> {
+    pub fn remove(cluster: KeyId) -> io::Result<()> {
         std::fs::remove_file(path(cluster)?)
     }
 }

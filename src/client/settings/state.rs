@@ -59,52 +59,52 @@ const MAX_CHECKED_JOBS: usize = 1_000;
 
 /// The running local cluster, as `flockwork up` stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LocalCluster {
+pub struct LocalCluster {
     /// Process id of `flockwork up`.
-    pub(crate) pid: i32,
+    pub pid: i32,
     /// HTTP addresses of the nodes.
-    pub(crate) addresses: Vec<String>,
+    pub addresses: Vec<String>,
     /// Directory with the data of the nodes.
-    pub(crate) dir: PathBuf,
+    pub dir: PathBuf,
     /// Whether that directory is deleted when the cluster stops.
     #[serde(default)]
-    pub(crate) is_temporary: bool,
+    pub is_temporary: bool,
 }
 
 /// A cluster that `flockwork add --new-cluster` has begun to found from this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FoundedCluster {
-    pub(crate) id: KeyId,
+pub struct FoundedCluster {
+    pub id: KeyId,
     /// The host of the first node.
-    pub(crate) first_host: String,
+    pub first_host: String,
     /// All hosts, as the command has named them.
-    pub(crate) hosts: Vec<String>,
+    pub hosts: Vec<String>,
 }
 
 /// One of the arrays that together hold a long list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ListPart {
-    pub(crate) id: ObjectId,
+pub struct ListPart {
+    pub id: ObjectId,
     /// The number of its first task.
-    pub(crate) first_task: u32,
+    pub first_task: u32,
     /// The number of arrays that its submit has planned, or 0. The key of a user does not tell it.
     #[serde(default)]
-    pub(crate) planned_arrays: usize,
+    pub planned_arrays: usize,
     /// Present in the newest array of a list that is submitted bit by bit. Only that array is stored here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) growth: Option<Growth>,
+    pub growth: Option<Growth>,
 }
 
 /// Whether further tasks should follow an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Growth {
+pub enum Growth {
     Open,
     Complete,
 }
 
 /// Returns the id of the job in which this command runs.
-pub(crate) fn enclosing_job() -> Option<String> {
+pub fn enclosing_job() -> Option<String> {
     std::env::var("FLOCKWORK_JOB_ID").ok().filter(|id| id.parse::<ObjectId>().is_ok())
 }
 
@@ -114,7 +114,7 @@ pub struct StateFolder(Option<PathBuf>);
 
 impl StateFolder {
     /// Returns the state directory that the environment defines.
-    pub(crate) fn of_user() -> Self {
+    pub fn of_user() -> Self {
         Self(user_folder("XDG_STATE_HOME", ".local/state"))
     }
 
@@ -135,7 +135,7 @@ impl StateFolder {
     }
 
     /// Stores the id of the newest submitted job. After an error, only `last` does not work.
-    pub(crate) fn remember_last(&self, job: ObjectId) -> io::Result<()> {
+    pub fn remember_last(&self, job: ObjectId) -> io::Result<()> {
         if self.of_caller().0.is_some_and(|folder| !folder.exists()) {
             self.forget_old_jobs();
         }
@@ -159,7 +159,7 @@ impl StateFolder {
     }
 
     /// Remembers a note that should appear only once, and returns whether it is new to the user.
-    pub(crate) fn remember_note(&self, note: &str) -> bool {
+    pub fn remember_note(&self, note: &str) -> bool {
         let stored = self.path(SEEN_NOTES).and_then(|path| std::fs::read(path).ok());
         let mut notes: Vec<String> = stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         if notes.iter().any(|known| known == note) {
@@ -172,24 +172,24 @@ impl StateFolder {
         true
     }
 
-    pub(crate) fn remember_unanswered_retry(&self, request_hash: &str, key: &str) -> io::Result<()> {
+    pub fn remember_unanswered_retry(&self, request_hash: &str, key: &str) -> io::Result<()> {
         self.write(&format!("{UNANSWERED_RETRY}{request_hash}"), key.as_bytes())
     }
 
     /// Returns the key of that retry, and forgets it.
-    pub(crate) fn take_unanswered_retry(&self, request_hash: &str) -> Option<String> {
+    pub fn take_unanswered_retry(&self, request_hash: &str) -> Option<String> {
         let path = self.path(&format!("{UNANSWERED_RETRY}{request_hash}"))?;
         let key = std::fs::read_to_string(&path).ok()?;
         std::fs::remove_file(path).ok().map(|()| key)
     }
 
     /// Stores the arrays of a long list. They count while the last of them is the newest job.
-    pub(crate) fn remember_list(&self, parts: &[ListPart]) -> io::Result<()> {
+    pub fn remember_list(&self, parts: &[ListPart]) -> io::Result<()> {
         self.of_caller().write(LAST_LIST, &serde_json::to_vec(parts)?)
     }
 
     /// Returns the arrays of the newest long list, if `id` is the last of them.
-    pub(crate) fn list_ending_with(&self, id: ObjectId) -> Option<Vec<ListPart>> {
+    pub fn list_ending_with(&self, id: ObjectId) -> Option<Vec<ListPart>> {
         let stored = self.of_caller().path(LAST_LIST).and_then(|path| std::fs::read(path).ok());
         let parts = stored.and_then(|json| serde_json::from_slice::<Vec<ListPart>>(&json).ok());
         parts.filter(|parts| parts.last().is_some_and(|part| part.id == id))
@@ -216,17 +216,17 @@ impl StateFolder {
     }
 
     /// Returns the founded clusters, the newest first.
-    pub(crate) fn founded_clusters(&self) -> Vec<FoundedCluster> {
+    pub fn founded_clusters(&self) -> Vec<FoundedCluster> {
         let stored = self.path(FOUNDED_CLUSTERS).and_then(|path| std::fs::read(path).ok());
         stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
     }
 
-    pub(crate) fn write_founded_clusters(&self, clusters: &[FoundedCluster]) -> io::Result<()> {
+    pub fn write_founded_clusters(&self, clusters: &[FoundedCluster]) -> io::Result<()> {
         self.write(FOUNDED_CLUSTERS, &serde_json::to_vec_pretty(clusters)?)
     }
 
     /// Lets other commands reach these hosts as `flockwork add` did.
-    pub(crate) fn remember_ssh_options(&self, hosts: &[String], options: &[String]) {
+    pub fn remember_ssh_options(&self, hosts: &[String], options: &[String]) {
         if !options.is_empty() {
             let mut all = self.ssh_options();
             all.extend(hosts.iter().map(|host| (host.clone(), options.to_vec())));
@@ -236,34 +236,34 @@ impl StateFolder {
     }
 
     /// Returns the values of `--ssh-option`, by host.
-    pub(crate) fn ssh_options(&self) -> BTreeMap<String, Vec<String>> {
+    pub fn ssh_options(&self) -> BTreeMap<String, Vec<String>> {
         let stored = self.path(SSH_OPTIONS).and_then(|path| std::fs::read(path).ok());
         stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
     }
 
     /// Returns the token that `flockwork login` has stored, with the addresses of nodes. A damaged file counts as none.
-    pub(crate) fn login(&self) -> Option<Token> {
+    pub fn login(&self) -> Option<Token> {
         std::fs::read_to_string(self.path(LOGIN)?).ok()?.parse().ok()
     }
 
     /// Stores a token with the addresses of nodes.
-    pub(crate) fn write_login(&self, token: &Token) -> io::Result<()> {
+    pub fn write_login(&self, token: &Token) -> io::Result<()> {
         self.remove(LOGIN_CHECKED)?;
         self.write(LOGIN, token.to_string().as_bytes())
     }
 
-    pub(crate) fn mark_login_as_own(&self, token: &Token) -> io::Result<()> {
+    pub fn mark_login_as_own(&self, token: &Token) -> io::Result<()> {
         self.write(OWN_TOKEN, &serde_json::to_vec(&token.id())?)
     }
 
     /// Returns the stored login if its token was made for this machine.
-    pub(crate) fn own_login(&self) -> Option<Token> {
+    pub fn own_login(&self) -> Option<Token> {
         let id: KeyId = serde_json::from_slice(&std::fs::read(self.path(OWN_TOKEN)?).ok()?).ok()?;
         self.login().filter(|token| token.id() == id)
     }
 
     /// Replaces the addresses of the stored login, unless the login is no longer `token`.
-    pub(crate) fn renew_login(&self, token: &Token, addresses: Vec<String>) -> io::Result<()> {
+    pub fn renew_login(&self, token: &Token, addresses: Vec<String>) -> io::Result<()> {
         if self.login().as_ref() != Some(token) {
             return Ok(());
         }
@@ -284,7 +284,7 @@ impl StateFolder {
     }
 
     /// Returns the time since [`remember_last`](Self::remember_last).
-    pub(crate) fn time_since_last(&self) -> Option<Duration> {
+    pub fn time_since_last(&self) -> Option<Duration> {
         self.of_caller().age(LAST_JOB)
     }
 
@@ -297,7 +297,7 @@ impl StateFolder {
     }
 
     /// Removes the stored token. It is no error if there is none.
-    pub(crate) fn remove_login(&self) -> io::Result<()> {
+    pub fn remove_login(&self) -> io::Result<()> {
         [LOGIN, LOGIN_CHECKED, OWN_TOKEN].into_iter().try_for_each(|name| self.remove(name))
     }
 
@@ -309,7 +309,7 @@ impl StateFolder {
     }
 
     /// Stores the running local cluster for other commands. It counts as running until the returned file is dropped.
-    pub(crate) fn write_local_cluster(&self, cluster: &LocalCluster) -> io::Result<LockedFile> {
+    pub fn write_local_cluster(&self, cluster: &LocalCluster) -> io::Result<LockedFile> {
         let temporary = self.write_temporary(LOCAL_CLUSTER, &serde_json::to_vec_pretty(cluster)?)?;
         let lock = LockedFile::lock(File::options().read(true).write(true).open(&temporary)?)?;
         std::fs::rename(&temporary, self.claim(LOCAL_CLUSTER)?)?;
@@ -317,32 +317,32 @@ impl StateFolder {
     }
 
     /// Returns the local cluster that runs now.
-    pub(crate) fn local_cluster(&self) -> Option<LocalCluster> {
+    pub fn local_cluster(&self) -> Option<LocalCluster> {
         self.open_local_cluster().map(|(cluster, _)| cluster)
     }
 
     /// Returns the local cluster that runs now, and its file. Another process can lock the file when `up` has ended.
-    pub(crate) fn open_local_cluster(&self) -> Option<(LocalCluster, File)> {
+    pub fn open_local_cluster(&self) -> Option<(LocalCluster, File)> {
         let file = File::open(shared_home::own_path(self.0.as_ref()?, LOCAL_CLUSTER)).ok()?;
         let cluster = serde_json::from_reader(&file).ok()?;
         matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)).then_some((cluster, file))
     }
 
     /// Creates an empty file for messages of a local cluster in the background, and returns its path.
-    pub(crate) fn create_cluster_log(&self) -> io::Result<(PathBuf, File)> {
+    pub fn create_cluster_log(&self) -> io::Result<(PathBuf, File)> {
         let path = self.claim(CLUSTER_LOG)?;
         let file = private::file_options().create(true).write(true).truncate(true).open(&path)?;
         Ok((path, file))
     }
 
     /// Writes a web page that only this user can read, and returns its path.
-    pub(crate) fn write_page(&self, html: &str) -> io::Result<PathBuf> {
+    pub fn write_page(&self, html: &str) -> io::Result<PathBuf> {
         let path = self.create()?.join(format!("console-{:016x}.html", rand::random::<u64>()));
         private::write(&path, html).map(|()| path)
     }
 
     /// Returns the path for a journal of `flockwork parallel`, and deletes those that were unused for a long time.
-    pub(crate) fn journal(&self, name: &str) -> io::Result<PathBuf> {
+    pub fn journal(&self, name: &str) -> io::Result<PathBuf> {
         let folder = self.create()?.join("parallel");
         private::create_dir(&folder, Access::Owner)?;
         for entry in folder.read_dir()?.flatten().take(MAX_CHECKED_JOBS).filter(is_old) {
@@ -387,7 +387,7 @@ impl StateFolder {
 }
 
 /// Returns `$variable/flockwork`, or `~/fallback/flockwork`. Relative paths are ignored, as XDG demands.
-pub(crate) fn user_folder(variable: &str, fallback: &str) -> Option<PathBuf> {
+pub fn user_folder(variable: &str, fallback: &str) -> Option<PathBuf> {
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute(variable).or_else(|| absolute("HOME").map(|home| home.join(fallback)))?;
     Some(base.join(Path::new("flockwork")))

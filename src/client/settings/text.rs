@@ -16,12 +16,12 @@ use crate::output::error::Failure;
 const PART_BYTES: u64 = 64 << 10;
 
 /// The limits of any list, because commands keep it in memory.
-pub(crate) const MAX_LIST_BYTES: usize = 1 << 30;
-pub(crate) const MAX_LIST_LINES: usize = 10_000_000;
+pub const MAX_LIST_BYTES: usize = 1 << 30;
+pub const MAX_LIST_LINES: usize = 10_000_000;
 
 /// How much of a file is read.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum SizeLimit {
+pub enum SizeLimit {
     /// A list of lines with at most this many bytes.
     Line(usize),
     /// A list of values with at most this many bytes, each ended by NUL.
@@ -31,20 +31,20 @@ pub(crate) enum SizeLimit {
 }
 
 /// The limit for a list of inputs. Each line must fit into a spec.
-pub(crate) const LIST: SizeLimit = SizeLimit::Line(MAX_SPEC_BYTES);
+pub const LIST: SizeLimit = SizeLimit::Line(MAX_SPEC_BYTES);
 
 /// The limit for a file that describes one thing, such as a script or the settings.
-pub(crate) const SMALL: SizeLimit = SizeLimit::File(MAX_SPEC_BYTES);
+pub const SMALL: SizeLimit = SizeLimit::File(MAX_SPEC_BYTES);
 
 /// The content of a file.
 #[derive(Debug)]
-pub(crate) struct Content {
+pub struct Content {
     name: String,
     bytes: Vec<u8>,
 }
 
 /// Reads a file, or standard input for `-`.
-pub(crate) fn read(file: &str, limit: SizeLimit) -> Result<Content, Failure> {
+pub fn read(file: &str, limit: SizeLimit) -> Result<Content, Failure> {
     if file == "-" {
         return read_from(name_of(file), io::stdin().lock(), limit);
     }
@@ -53,11 +53,11 @@ pub(crate) fn read(file: &str, limit: SizeLimit) -> Result<Content, Failure> {
 }
 
 /// The name of a file in messages.
-pub(crate) fn name_of(file: &str) -> &str {
+pub fn name_of(file: &str) -> &str {
     if file == "-" { "standard input" } else { file }
 }
 
-pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> Result<Content, Failure> {
+pub fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> Result<Content, Failure> {
     let unreadable = |error: &dyn std::fmt::Display| Failure::usage(format!("cannot read {name}: {error}"));
     let (most, ends): (usize, &[u8]) = match limit {
         SizeLimit::Line(most) => (most, b"\r\n"),
@@ -100,7 +100,7 @@ fn check_list_size(name: &str, lines: usize, bytes: usize) -> Result<(), Failure
 }
 
 /// Refuses a list above the limits, without keeping it in memory. `end` follows each value.
-pub(crate) fn check_list(name: &str, source: impl Read, end: &[u8]) -> Result<(), Failure> {
+pub fn check_list(name: &str, source: impl Read, end: &[u8]) -> Result<(), Failure> {
     let Some(last) = end.last() else { return Ok(()) };
     let mut source = BufReader::new(source);
     let mut part = Vec::new();
@@ -125,7 +125,7 @@ pub(crate) fn check_list(name: &str, source: impl Read, end: &[u8]) -> Result<()
 
 impl Content {
     /// The text, with `\n` at the end of each line.
-    pub(crate) fn text(self) -> Result<String, Failure> {
+    pub fn text(self) -> Result<String, Failure> {
         let text = self.exact_text()?;
         if let Some((before, _)) = text.split_once('\0') {
             return Err(wrong_encoding(
@@ -138,7 +138,7 @@ impl Content {
     }
 
     /// The text with unchanged line ends, for values of which they can be a part.
-    pub(crate) fn exact_text(&self) -> Result<String, Failure> {
+    pub fn exact_text(&self) -> Result<String, Failure> {
         let (text, encoding, is_damaged) = UTF_8.decode(&self.bytes);
         if is_damaged {
             let before = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
@@ -149,7 +149,7 @@ impl Content {
 
     /// The bytes of a script. Its interpreter may read any encoding, and data may follow the commands. So line ends change
     /// only if the first line has that of Windows or of the old Mac OS.
-    pub(crate) fn script(self) -> Vec<u8> {
+    pub fn script(self) -> Vec<u8> {
         let text = self.exact_text();
         let bytes = match &text {
             Ok(text) => text.as_bytes(),
@@ -178,7 +178,7 @@ fn wrong_encoding(name: &str, before: &str, what: &str) -> Failure {
 }
 
 /// Shortens an error of the TOML parser to one line. The parser shows the source text on several lines.
-pub(crate) fn one_line(text: &str) -> String {
+pub fn one_line(text: &str) -> String {
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     match (lines.first(), lines.last()) {
         (Some(first), Some(last)) if lines.len() > 1 => format!("{}: {last}", first.trim_start_matches("TOML parse ")),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::client::{Client, outage};
+use crate::http::{Client, outage};
 use crate::output::error::Failure;
 use crate::output::render::{joined, note};
 
@@ -13,14 +13,15 @@ use crate::output::render::{joined, note};
 const SECOND_CTRL_C_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles Ctrl-C from the moment when this value is created. Until then, Ctrl-C ends the program at once.
-pub(crate) struct CtrlC {
+#[derive(Debug)]
+pub struct CtrlC {
     signals: Signal,
     /// True if Ctrl-C was pressed and the job is not cancelled yet.
     is_pressed: bool,
 }
 
 impl CtrlC {
-    pub(crate) fn listen() -> Result<Self, Failure> {
+    pub fn listen() -> Result<Self, Failure> {
         let kind = SignalKind::interrupt();
         let signals = outage::limit_waiting_after(kind.as_raw_value()).and_then(|()| signal(kind));
         let signals = signals.map_err(|error| Failure::internal(format!("cannot handle Ctrl-C: {error}")))?;
@@ -29,7 +30,7 @@ impl CtrlC {
 
     /// Runs `operation` to its end, and remembers whether Ctrl-C was pressed meanwhile. Returns `None` if Ctrl-C was
     /// pressed twice.
-    pub(crate) async fn defer<T>(&mut self, operation: impl Future<Output = T>) -> Option<T> {
+    pub async fn defer<T>(&mut self, operation: impl Future<Output = T>) -> Option<T> {
         tokio::pin!(operation);
         loop {
             tokio::select! {
@@ -46,7 +47,7 @@ impl CtrlC {
     }
 
     /// Returns as soon as Ctrl-C has been pressed.
-    pub(crate) async fn pressed(&mut self) {
+    pub async fn pressed(&mut self) {
         if !self.is_pressed {
             self.signals.recv().await;
             self.is_pressed = true;
@@ -55,7 +56,7 @@ impl CtrlC {
 
     /// Waits for Ctrl-C, and cancels the jobs. Returns if Ctrl-C is pressed again; within [`SECOND_CTRL_C_TIMEOUT`], the
     /// jobs are not cancelled.
-    pub(crate) async fn cancels(mut self, client: &Client, jobs: &[impl Display]) {
+    pub async fn cancels(mut self, client: &Client, jobs: &[impl Display]) {
         self.pressed().await;
         note("Ctrl-C: cancelling the job; press Ctrl-C again now to let it run");
         let second_ctrl_c = tokio::time::timeout(SECOND_CTRL_C_TIMEOUT, self.signals.recv()).await;

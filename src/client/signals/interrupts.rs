@@ -70,7 +70,7 @@ impl Interrupts {
     }
 
     /// Whether a SIGTERM has arrived.
-    pub(super) fn was_terminated(&self) -> bool {
+    pub fn was_terminated(&self) -> bool {
         self.first_terminate_at.is_some()
     }
 

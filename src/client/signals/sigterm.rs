@@ -16,7 +16,7 @@ use flockwork_views::short_id;
 use parking_lot::Mutex;
 use signal_hook::consts::SIGTERM;
 
-use crate::client::Client;
+use crate::http::Client;
 use crate::output::render::note;
 
 /// How long the last message may wait for the reader of standard error.
@@ -30,7 +30,7 @@ static MESSAGE: Mutex<Option<String>> = Mutex::new(None);
 
 /// What SIGTERM to a command does to its jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnSigterm {
+pub enum OnSigterm {
     Continue,
     /// The command calls [`cancel_and_die`]. The message appears only if that takes too long.
     Cancel,
@@ -38,7 +38,7 @@ pub(crate) enum OnSigterm {
 
 impl OnSigterm {
     /// From now on, SIGTERM names these jobs. Without an id, a submit is under way.
-    pub(crate) fn watch(self, jobs: &[ObjectId]) {
+    pub fn watch(self, jobs: &[ObjectId]) {
         let message = match jobs {
             [] => "the job may have been accepted: see `flockwork ps`".to_owned(),
             [id] => format!("the job continues; `flockwork cancel {}` ends it", short_id(*id)),
@@ -65,7 +65,7 @@ impl OnSigterm {
     }
 }
 
-pub(super) async fn cancel_and_die(client: &Client, job: ObjectId) -> ! {
+pub async fn cancel_and_die(client: &Client, job: ObjectId) -> ! {
     let id = short_id(job);
     let cancelling = async { client.cancel(job, Some("SIGTERM")).await };
     die(match tokio::time::timeout(CANCEL_TIMEOUT, cancelling).await {

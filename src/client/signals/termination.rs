@@ -3,16 +3,17 @@
 use flockwork_io::inherited::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::client::outage;
+use crate::http::outage;
 use crate::output::error::Failure;
 
 /// The caught signals, with their numbers.
-pub(crate) struct Termination(Vec<(i32, Signal)>);
+#[derive(Debug)]
+pub struct Termination(Vec<(i32, Signal)>);
 
 impl Termination {
     /// Catches SIGTERM. A joblog also needs SIGHUP: tasks that end without the command get no line.
     /// An ignored signal stays ignored, as `nohup` needs it.
-    pub(crate) fn listen(with_hangup: bool) -> Result<Self, Failure> {
+    pub fn listen(with_hangup: bool) -> Result<Self, Failure> {
         let kinds = [SignalKind::terminate()].into_iter().chain(with_hangup.then(SignalKind::hangup));
         let kinds = kinds.filter(|kind| !is_ignored(kind.as_raw_value()));
         let catch = |kind: SignalKind| {
@@ -24,7 +25,7 @@ impl Termination {
     }
 
     /// Waits for a signal, and returns the exit code that a shell shows for it.
-    pub(crate) async fn next(&mut self) -> u8 {
+    pub async fn next(&mut self) -> u8 {
         std::future::poll_fn(|context| {
             let arrived =
                 self.0.iter_mut().find_map(|(number, stream)| stream.poll_recv(context).is_ready().then_some(*number));

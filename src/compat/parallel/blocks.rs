@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead, Read};
 
+use flockwork_client::output::error::Failure;
+
 use super::input::TaskInput;
 use super::options::ParallelArgs;
-use crate::output::error::Failure;
 
 /// The default of `--block`.
 const DEFAULT_BLOCK_BYTES: usize = 1 << 20;

@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use flockwork_client::output::error::Failure;
+use flockwork_client::settings::text;
 
 use super::options::ParallelArgs;
 use super::refusals::refusal;
-use crate::output::error::Failure;
-use crate::settings::text;
 
 /// The options of the program that may stand before the command, with their value as the next word.
 const GLOBAL_OPTIONS: [&str; 4] = ["--addr", "--config", "--output", "-o"];
 
 /// Returns the arguments of the program with the default options before those of the user, or `None` if there are none.
-pub(crate) fn with_defaults(matches: &ArgMatches, arguments: &[String]) -> Result<Option<Vec<String>>, Failure> {
+pub fn with_defaults(matches: &ArgMatches, arguments: &[String]) -> Result<Option<Vec<String>>, Failure> {
     let Some(("parallel", matches)) = matches.subcommand() else { return Ok(None) };
     let args = ParallelArgs::from_arg_matches(matches).ok();
     let Some(args) = args.filter(|args| !args.plain) else { return Ok(None) };

@@ -10,6 +10,8 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_io::procfs;
 use flockwork_model::array::{has_placeholder, with_literal_braces};
 use flockwork_model::shell::{ShellKind, name_of};
@@ -18,8 +20,6 @@ use rustix::fs::Mode;
 
 use super::fingerprint::hash_of;
 use super::options::ParallelArgs;
-use crate::output::error::Failure;
-use crate::output::render::note;
 
 /// Variables that describe a machine, its devices or a login on it. A name with `*` stands for all that begin with it.
 const OF_MACHINE: [&str; 22] = [

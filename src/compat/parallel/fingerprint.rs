@@ -9,12 +9,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use flockwork_client::output::error::Failure;
+use flockwork_workspace::input_files::{SharedInputs, TaskInputs};
 use serde::{Deserialize, Serialize};
 
 use super::input::TaskInput;
 use super::task::TaskBuilder;
-use crate::output::error::Failure;
-use crate::submit::input_files::{SharedInputs, TaskInputs};
 
 pub(super) fn hash_of(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();

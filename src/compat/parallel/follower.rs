@@ -11,9 +11,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::watcher::{Update, Watcher, wait_once};
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::OutputForm;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::wire::Stream;
+use flockwork_run::logs::{FailedOutput, LogEnd, LogReader};
 use flockwork_views::{JobView, LogLine, MAX_JOBS_PER_READ, ShortJobView};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -21,11 +26,6 @@ use tokio::time::sleep;
 
 use super::files::returns::{Returned, Returns, SMALL_BYTES};
 use super::task::Task;
-use crate::client::Client;
-use crate::client::watcher::{Update, Watcher, wait_once};
-use crate::jobs::logs::{FailedOutput, LogEnd, LogReader};
-use crate::output::error::{Failure, Kind};
-use crate::output::render::OutputForm;
 
 /// How many outputs are read at once.
 const MAX_READERS: usize = 8;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::os::unix::fs::FileTypeExt;
 
+use flockwork_client::output::error::Failure;
 use rand::seq::SliceRandom;
 use regex::Regex;
 
@@ -12,7 +13,6 @@ use super::files::uploads::Sent;
 use super::journal::EarlierTask;
 use super::options::{InputArgs, ParallelArgs};
 use super::sources::{Items, Source};
-use crate::output::error::Failure;
 
 /// `-m`, `-X` and `--xargs` fill a command up to this length. It is about the length that GNU parallel uses on Linux.
 const FILLED_COMMAND_BYTES: usize = 60_000;

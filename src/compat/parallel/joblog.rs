@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::time::Timestamp;
 
 use super::options::ParallelArgs;
-use crate::output::error::Failure;
 
 /// The names of the columns.
 pub(super) const COLUMNS: [&str; 9] =

@@ -13,11 +13,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::{note, warn};
+use flockwork_client::session::Session;
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
 use flockwork_views::{JobStage, JobView};
+use flockwork_workspace::input_files::redirected_to;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
@@ -28,13 +34,6 @@ use super::named_files::NamedFile;
 use super::options::ParallelArgs;
 use super::sources::Items;
 use super::task::TaskBuilder;
-use crate::client::Client;
-use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::session::Session;
-use crate::submit::input_files::redirected_to;
-use crate::submit::warnings::warn;
 
 /// How many arrays are read at once.
 const MAX_READS: usize = 8;

@@ -1,19 +1,19 @@
-//! Submits the tasks of `parallel` by the [rule for the current directory](crate::submit::current_dir).
+//! Submits the tasks of `parallel` by the [rule for the current directory](flockwork_run::submit::current_dir).
 //!
 //! A task with a stored block of `--pipe` has no `cwd`, because it starts beside that block. A script enters the directory.
 
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
+use flockwork_client::session::Session;
 use flockwork_model::array::fill_text;
 use flockwork_model::spec::Spec;
+use flockwork_run::submit::current_dir::{is_on_no_node, path_in_scripts};
+use flockwork_run::submit::send::{SubmittedJob, submit_all};
 
 use super::task::Task;
-use crate::client::Client;
-use crate::output::error::Failure;
-use crate::session::Session;
-use crate::submit::current_dir::{is_on_no_node, path_in_scripts};
-use crate::submit::send::{SubmittedJob, submit_all};
 
 /// Runs the arguments after the directory `$1`. Elsewhere than in that directory, it fails if they leave files.
 const REFUSE_LEFT_FILES: &str = r#"if [ . -ef "$1" ]; then shift; exec "$@"; fi

@@ -34,38 +34,37 @@ mod sources;
 pub(crate) mod specs;
 mod task;
 mod template;
-pub(crate) mod termination;
 
 use std::io::BufReader;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use flockwork_client::cluster::members;
+use flockwork_client::jobs::watcher::Watcher;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
 use flockwork_model::wire::Stream;
+use flockwork_run::logs::write_now;
+use flockwork_run::submit::idle_slots::jobs_at_once;
+use flockwork_workspace::input_files::leases::with_short_lease;
 
 use self::blocks::Blocks;
-pub(crate) use self::defaults::with_defaults;
+pub use self::defaults::with_defaults;
 use self::dispatcher::{Pace, Plan};
 use self::input::{Groups, TaskInput, Words};
 use self::journal::Journal;
-pub(crate) use self::options::ParallelArgs;
+pub use self::options::ParallelArgs;
 use self::options::{Jobs, OWN_DIR};
 use self::queue::InputQueue;
-pub(crate) use self::refusals::refusal;
+pub use self::refusals::refusal;
 use self::report::Report;
 use self::sources::Items;
 use self::specs::Specs;
 use self::task::TaskBuilder;
-use crate::client::watcher::Watcher;
-use crate::cluster::nodes::members;
-use crate::jobs::logs::write_now;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::note;
-use crate::session::Session;
-use crate::submit::idle_slots::jobs_at_once;
-use crate::submit::input_files::leases::with_short_lease;
 
-pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome {
+pub async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome {
     args.check()?;
     let (words, halt) = (Words::split(args), args.halt()?);
     let journal = Rc::new(Journal::open(session, args));

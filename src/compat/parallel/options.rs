@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args};
+use flockwork_client::output::error::Failure;
+use flockwork_client::settings::values::key_value;
 use flockwork_model::resources::{Cpus, Memory};
 use flockwork_model::spec::Spec;
 use flockwork_model::time::duration;
+use flockwork_run::submit::doubts::job_memory;
+use flockwork_run::submit::job_options::required_labels;
+use flockwork_workspace::input_files::{InputFile, ProjectKind};
 
 use super::files::FileArgs;
 use super::halt::HaltRule;
 use super::results::separator_of;
-use crate::output::error::Failure;
-use crate::submit::doubts::job_memory;
-use crate::submit::input_files::{InputFile, ProjectKind};
-use crate::submit::job_options::{key_value, required_labels};
 
 /// The value of `--wd` that gives each task a new directory.
 pub(super) const OWN_DIR: &str = "...";
@@ -23,7 +24,7 @@ pub(super) const OWN_DIR: &str = "...";
 /// `flockwork parallel`.
 #[derive(Debug, Clone, Args)]
 #[command(args_override_self = true)]
-pub(crate) struct ParallelArgs {
+pub struct ParallelArgs {
     /// How many tasks run at once: a number, 0 for no limit, or relative to all slots: 50%, +2, -1
     #[arg(short, long, value_name = "N", visible_alias = "max-procs", short_alias = 'P', allow_hyphen_values = true)]
     pub(super) jobs: Option<Jobs>,

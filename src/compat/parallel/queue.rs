@@ -3,13 +3,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::array::MAX_TASKS;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::Instant;
 
 use super::input::TaskInput;
 use super::sources::Items;
-use crate::output::error::Failure;
 
 /// How long the first input of a pipe waits for the end of the pipe. A complete list can be submitted at once.
 const STREAM_END_TIMEOUT: Duration = Duration::from_secs(1);

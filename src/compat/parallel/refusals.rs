@@ -74,7 +74,7 @@ const REFUSED: &[(&str, &str)] = &[
 ];
 
 /// Returns the reason if `clap` has rejected an option of GNU parallel.
-pub(crate) fn refusal(error: &clap::Error) -> Option<String> {
+pub fn refusal(error: &clap::Error) -> Option<String> {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidArg) else { return None };
     let typed = typed.split('=').next().filter(|_| error.kind() == ErrorKind::UnknownArgument)?;
     let is_typed = |option: &str| option.replace('-', "") == typed.replace('-', "");

@@ -2,9 +2,14 @@
 
 use std::io;
 
+use flockwork_client::jobs::facts::exit_code_for_shell;
+use flockwork_client::jobs::notes;
+use flockwork_client::output::error::{Failure, exit, print_failure};
+use flockwork_client::output::render::{beside_bars, note, now};
 use flockwork_model::job::JobState;
 use flockwork_model::notes::NoteKind;
 use flockwork_model::wire::Stream;
+use flockwork_run::logs::write_now;
 use flockwork_views::JobView;
 
 use super::follower::{EndedTask, Order};
@@ -12,11 +17,6 @@ use super::joblog::{Entry, JobLog};
 use super::options::ParallelArgs;
 use super::results::ResultTable;
 use super::task::Task;
-use crate::client::notes;
-use crate::jobs::logs::write_now;
-use crate::output::error::{Failure, exit, print_failure};
-use crate::output::job::exit_code_for_shell;
-use crate::output::render::{beside_bars, note, now};
 
 /// The exit code if output is missing.
 pub(super) const OTHER_ERROR: u8 = 255;

@@ -4,11 +4,12 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use flockwork_client::output::error::Failure;
+
 use super::input::Record;
 use super::joblog::{COLUMNS, Entry};
 use super::options::ParallelArgs;
 use super::template::{Quoting, Syntax, Template, Values};
-use crate::output::error::Failure;
 
 /// The longest name of a file on Linux, in bytes.
 const MAX_NAME_BYTES: usize = 255;

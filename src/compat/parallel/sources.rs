@@ -5,11 +5,12 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::settings::text;
+use flockwork_client::settings::text::SizeLimit;
 use flockwork_model::spec::MAX_SPEC_BYTES;
 
 use super::options::InputArgs;
-use crate::output::error::Failure;
-use crate::settings::text::{self, SizeLimit};
 
 /// Items that another thread can read.
 pub(super) type Items<T> = Box<dyn Iterator<Item = Result<T, Failure>> + Send>;

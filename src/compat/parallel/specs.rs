@@ -5,13 +5,21 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::of_parallel::ENTER_DIR;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::{note, warn};
+use flockwork_client::session::Session;
 use flockwork_model::array::shell_line::PARALLEL_NUMBER_VARIABLE;
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork_model::crowding::GATE_VARIABLE;
 use flockwork_model::file::FileRef;
-use flockwork_model::notes::OptionNames;
 use flockwork_model::shell;
 use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec};
+use flockwork_run::submit::context::SubmitContext;
+use flockwork_run::submit::current_dir;
+use flockwork_workspace::input_files::{LocalInputs, Project, SharedInputs, Stored};
+use flockwork_workspace::software::{SoftwareSender, environments_among, is_index_variable, without_index_logins};
 
 use super::environment::{Environment, may_hold_function, umask};
 use super::files::columns;
@@ -21,15 +29,6 @@ use super::missing_dir::enter_without_cwd;
 use super::options::ParallelArgs;
 use super::task::Task;
 use super::template::quoted;
-use crate::client::Client;
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::session::Session;
-use crate::submit::context::SubmitContext;
-use crate::submit::current_dir;
-use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
-use crate::submit::software::{SoftwareSender, environments_among, is_index_variable, without_index_logins};
-use crate::submit::warnings::warn;
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
@@ -52,35 +51,8 @@ const BLOCK_FILE: &str = ".flockwork-block";
 /// because it turns the signal that has ended a task into an exit code.
 const AWAIT_PROCESSES: &str = r#"trap : TERM; exec 8>&1; exit "$(trap : TERM; "$@" 7>&1 >&8 8>&-; echo $?)""#;
 
-/// Creates and enters the directory `$1` unless the node has started the task there, and runs the other arguments.
-///
-/// A node also avoids a path that another user has prepared in a directory like `/tmp`. The script must not enter it either.
-const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
-    mkdir -p "$1" || exit
-    while [ "$1" != "$(dirname "$1")" ]; do
-        if [ -n "$(find -H "$(dirname "$1")" -prune -perm -0002)" ]; then
-            find "$1" -prune ! -user 0 ! -user "$(id -u)" | sed 's/$/ belongs to another user/' | grep . >&2 && exit 1
-        fi
-        set -- "$(dirname "$1")"
-    done
-) && cd "$1" || exit 255; shift; exec "$@""#;
-
 /// The variable with the value of `{%}`.
 pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
-
-/// The options with which notes about the tasks are worded.
-pub(crate) const OPTION_NAMES: OptionNames =
-    OptionNames { files_out: "--return", how_to_keep: "`--return FILE` keeps a file", memory: Some("--mem") };
-
-/// Whether `parallel` has submitted this job.
-pub(crate) fn is_of_parallel(spec: &Spec) -> bool {
-    spec.env.contains_key(PARALLEL_NUMBER_VARIABLE)
-}
-
-/// Whether the task creates and enters the directory of `--wd` itself.
-pub(crate) fn enters_other_directory(spec: &Spec) -> bool {
-    is_of_parallel(spec) && spec.command.iter().any(|word| word == ENTER_DIR)
-}
 
 /// The common part of all arrays of one command.
 #[derive(Debug)]

@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::wire::Stream;
+use flockwork_run::logs::write_now;
+use flockwork_run::submit::doubts::check_paths_of_synced_job;
 
 use super::files::paths::{FilePath, PathTemplates};
 use super::files::uploads::Sent;
@@ -10,9 +13,6 @@ use super::input::{CommandLength, Record, TaskInput};
 use super::options::{InputArgs, ParallelArgs};
 use super::results::{ResultFiles, ResultPaths};
 use super::template::{Quoting, Syntax, Template, Values};
-use crate::jobs::logs::write_now;
-use crate::output::error::Failure;
-use crate::submit::doubts::check_paths_of_synced_job;
 
 /// Linux refuses an argument or a variable of 128 KiB. The difference is for the name of the variable with the command.
 const MAX_COMMAND_BYTES: usize = (128 << 10) - 32;

@@ -1,7 +1,8 @@
 //! Replaces `{}`, `{.}`, `{2/}` and the other replacement strings of GNU parallel.
 
+use flockwork_client::output::error::Failure;
+
 use super::options::CommandArgs;
-use crate::output::error::Failure;
 
 /// The values for the replacement strings of one task.
 #[derive(Debug, Clone, Copy)]

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::round::MAX_RANKS;
 
 use super::options::JobFlags;
 use super::step_nodes::{per_node_text, spread};
-use crate::output::error::Failure;
 
 /// The resources that a job reserves on each of its nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

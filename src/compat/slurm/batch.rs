@@ -14,11 +14,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
+use flockwork_client::output::error;
+use flockwork_client::output::error::{Failure, Outcome};
+use flockwork_client::signals::caught::CaughtSignals;
+use flockwork_run::pod::inheritance::DEVICE_VARIABLES;
 use rustix::io::Errno;
 use rustix::process::{Signal, WaitOptions, getpgrp, getpid, set_child_subreaper, wait};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::batch_job::{BatchJob, DEVICE_VARIABLES};
+use super::batch_job::BatchJob;
 use super::file_names::FileNameValues;
 use super::job_limits::{JobLimits, until_before_time_limit};
 use super::links::links_of_job;
@@ -26,13 +30,9 @@ use super::numbers::JobNumber;
 use super::signals::{Receivers, relay};
 use super::step_nodes::JobNodes;
 use super::values::EarlySignal;
-use crate::output::error::{Failure, Outcome};
 use flockwork_io::job_processes::{self, MARKER_VARIABLE, Process, number, split_with_descendants};
 use flockwork_io::procfs;
 use flockwork_model::round::{HOST_FILE_VARIABLES, for_hydra};
-
-/// Signals that end this program by default, although the script may handle them.
-const HANDLED_SIGNALS: [Signal; 5] = [Signal::HUP, Signal::INT, Signal::TERM, Signal::USR1, Signal::USR2];
 
 /// How long `srun` gives this program to record a signal that both have got.
 const SIGNAL_RECORD_DELAY: Duration = Duration::from_millis(500);
@@ -42,27 +42,6 @@ const PIPE_READERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often this program looks whether they have ended.
 const PIPE_READERS_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Catches signals, so that they do not end this process. Child processes do not inherit this.
-pub(crate) struct CaughtSignals(Vec<(Signal, unix::Signal)>);
-
-impl CaughtSignals {
-    pub(crate) fn new() -> Result<Self, Failure> {
-        let catch = |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
-        let caught: std::io::Result<_> = HANDLED_SIGNALS.into_iter().map(catch).collect();
-        caught.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
-    }
-
-    /// Waits for a signal.
-    pub(crate) async fn next(&mut self) -> Signal {
-        std::future::poll_fn(|context| {
-            let arrived =
-                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-            arrived.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
-        })
-        .await
-    }
-}
 
 fn signal_record(signal: Signal, own_dir: &Path) -> PathBuf {
     own_dir.join(format!("signal-{}", signal.as_raw()))
@@ -335,10 +314,7 @@ pub(super) fn open_output(path: &str, node: &str, appends: bool) -> Result<File,
     let created = Path::new(path).parent().map_or(Ok(()), std::fs::create_dir_all);
     created.and_then(|()| options.open(path)).map_err(|error| {
         let path = std::path::absolute(path).map_or_else(|_| path.to_owned(), |path| path.display().to_string());
-        Failure::new(
-            crate::output::error::Kind::Failed,
-            format!("cannot write the output file {path} on node {node}: {error}"),
-        )
+        Failure::new(error::Kind::Failed, format!("cannot write the output file {path} on node {node}: {error}"))
     })
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use flockwork_model::round::INTERFACE_VARIABLES;
 use flockwork_model::spec::Stdin;
+use flockwork_run::pod::inheritance::DEVICE_VARIABLES;
 use serde::{Deserialize, Serialize};
 
 use super::values::EarlySignal;
@@ -59,16 +60,6 @@ pub(super) struct BatchJob {
 
 /// Variables that describe the session or the account of the submitter. The node that runs the job sets its own.
 const OWN_VARIABLES: [&str; 8] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "OLDPWD", "_"];
-
-/// Variables that name the GPUs of a process. The values of the submitter describe another machine.
-pub(crate) const DEVICE_VARIABLES: [&str; 6] = [
-    "CUDA_VISIBLE_DEVICES",
-    "CUDA_DEVICE_ORDER",
-    "GPU_DEVICE_ORDINAL",
-    "HIP_VISIBLE_DEVICES",
-    "ROCR_VISIBLE_DEVICES",
-    "ZE_AFFINITY_MASK",
-];
 
 /// The value of `--export`: `ALL`, `NONE`, and variables as `NAME` or `NAME=VALUE`.
 pub(super) struct Export<'a> {

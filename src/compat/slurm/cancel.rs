@@ -4,6 +4,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use clap::{CommandFactory, Parser};
+use flockwork_client::http::Client;
+use flockwork_client::jobs::cancelling::cancel_all;
+use flockwork_client::output::error::{Failure, Kind, exit};
+use flockwork_client::output::render::{printable, write_stderr};
+use flockwork_client::session::Session;
+use flockwork_client::settings::os_user::user;
 use flockwork_model::job::JobState;
 use futures_util::{StreamExt, stream};
 
@@ -14,12 +20,6 @@ use super::queries::job_rows::{JobRow, Selection, find, read};
 use super::queries::states::SlurmState;
 use super::signals::{self, Receivers};
 use super::values::signal;
-use crate::client::Client;
-use crate::jobs::cancel_and_retry::cancel_all;
-use crate::output::error::{Failure, Kind, exit};
-use crate::output::render::{printable, write_stderr};
-use crate::session::Session;
-use crate::settings::os_user::user;
 
 /// How many jobs get a signal at the same time.
 const MAX_CONCURRENT_SIGNALS: usize = 64;

@@ -1,16 +1,16 @@
 //! Turns `--dependency` into the jobs for which a job waits.
 
+use flockwork_client::http::Client;
+use flockwork_client::http::job_list::note_missing_jobs;
+use flockwork_client::jobs::names::full_id;
+use flockwork_client::output::error::Failure;
+use flockwork_client::session::Session;
+use flockwork_client::settings::os_user::user;
 use flockwork_model::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
 use flockwork_model::job::JobState;
 use flockwork_model::queue::Queue;
 
 use super::numbers::{JobName, with_numbers};
-use crate::client::Client;
-use crate::client::job_list::note_missing_jobs;
-use crate::job_names::full_id;
-use crate::output::error::Failure;
-use crate::session::Session;
-use crate::settings::os_user::user;
 
 /// A part of `--dependency`.
 #[derive(Debug, PartialEq, Eq)]

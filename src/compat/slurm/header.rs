@@ -3,7 +3,7 @@
 //! - The header ends at the first line that is neither blank nor a comment.
 //! - A directive begins in the first column. An indented one is a comment.
 
-use crate::output::error::Failure;
+use flockwork_client::output::error::Failure;
 
 /// Returns the lines before the first command.
 fn lines(script: &str) -> impl Iterator<Item = &str> {

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flockwork_run::pod::PodApi;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::step_nodes::per_node_text;
 use super::step_shares::Share;
-use crate::pod::PodApi;
 
 /// How often a job with `--signal` asks its node for a changed time limit, and how long it waits for the response.
 const TIME_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -6,12 +6,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
-
-use crate::output::error::{Failure, Kind};
+use flockwork_client::output::error::{Failure, Kind};
 
 /// A command of Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum SlurmProgram {
+pub enum SlurmProgram {
     Sbatch,
     Srun,
     Squeue,

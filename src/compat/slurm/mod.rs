@@ -35,23 +35,26 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use clap::{Subcommand, ValueEnum};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render;
+use flockwork_client::output::render::{printable, write_stderr};
+use flockwork_client::session::Session;
 
-pub(crate) use self::batch::CaughtSignals;
-pub(crate) use self::batch_job::DEVICE_VARIABLES;
 use self::links::{SlurmProgram, install_links};
-use self::queries::accounting;
-use self::queries::control;
-use self::queries::listing;
-use self::queries::partitions;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{printable, write_stderr};
-use crate::session::Session;
+use self::queries::{accounting, control, listing, partitions};
+
+pub const SLURM_HELP: &str = "\
+Examples:
+  flockwork slurm install ~/slurm    # sbatch, srun, squeue, scancel, sacct, ...
+  export PATH=~/slurm:$PATH && sbatch --time=10 --wrap 'echo hello'
+
+Job scripts for Slurm then run on this cluster, and so do submitit, dask-jobqueue and the Slurm executor of Snakemake. Jobs write their output into files, so the machines need a shared directory.";
 
 /// `flockwork slurm`.
 #[derive(Debug, Clone, Subcommand)]
-pub(crate) enum SlurmCommand {
+pub enum SlurmCommand {
     /// Create the commands of Slurm in a directory, as links to this program
-    #[command(after_help = crate::help::SLURM)]
+    #[command(after_help = SLURM_HELP)]
     Install {
         /// Directory for the links; it is created if it does not exist
         dir: PathBuf,
@@ -82,7 +85,7 @@ pub(crate) enum SlurmCommand {
 }
 
 /// Changes the arguments of this process if it was started by the name of a command of Slurm.
-pub(crate) fn with_program_name(arguments: Vec<String>) -> Vec<String> {
+pub fn with_program_name(arguments: Vec<String>) -> Vec<String> {
     let file = arguments.first().and_then(|path| Path::new(path).file_name()).and_then(|name| name.to_str());
     let program = SlurmProgram::value_variants().iter().find(|program| file == Some(program.name()));
     let Some(program) = program else { return arguments };
@@ -91,14 +94,14 @@ pub(crate) fn with_program_name(arguments: Vec<String>) -> Vec<String> {
 }
 
 /// Runs a command of `flockwork slurm`. `session` reads the settings, which a job does not need.
-pub(crate) async fn slurm(command: SlurmCommand, session: impl FnOnce() -> Result<Session, Failure>) -> Outcome {
+pub async fn slurm(command: SlurmCommand, session: impl FnOnce() -> Result<Session, Failure>) -> Outcome {
     match command {
         SlurmCommand::Install { dir } => {
             let program = std::env::current_exe();
             let program = program.map_err(|error| Failure::internal(format!("this program has no path: {error}")))?;
             install_links(&dir, &program)?;
             let dir = std::path::absolute(dir)?;
-            crate::output::render::note(&format!("to use the commands: export PATH={}:$PATH", dir.display()));
+            render::note(&format!("to use the commands: export PATH={}:$PATH", dir.display()));
             Ok(exit::SUCCESS)
         }
         SlurmCommand::Batch => batch::run().await,

@@ -12,10 +12,9 @@
 use std::fmt;
 use std::str::FromStr;
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::array::numbers_of;
 use flockwork_model::id::ObjectId;
-
-use crate::output::error::Failure;
 
 /// The number of hexadecimal digits in a job number. It then has at most 19 decimal digits, and fits into an `i64`.
 const DIGITS: usize = 15;

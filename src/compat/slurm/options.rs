@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, RangedI64ValueParser};
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser};
+use flockwork_client::output::error::Failure;
 use flockwork_model::resources::Memory;
 
 use super::header;
 use super::other_options::{self, OF_SBATCH, OF_SRUN, OptionGroup, SHARED};
 use super::values::{self, EarlySignal};
-use crate::output::error::Failure;
 
 /// A value that may be "no limit".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,8 +1,7 @@
 //! Lists the options of `sbatch` and `srun` that have no effect, and those that are refused.
 
 use clap::{Arg, ArgAction, ArgMatches, Command, parser::ValueSource};
-
-use crate::output::error::Failure;
+use flockwork_client::output::error::Failure;
 
 /// Options that flockwork treats in the same way.
 pub(super) struct OptionGroup {

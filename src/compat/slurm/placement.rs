@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::Status;
 use flockwork_views::NodeView;
@@ -15,8 +17,6 @@ use super::allocation::Allocation;
 use super::names::DEFAULT_PARTITION;
 use super::options::JobFlags;
 use super::queries::host_lists::hosts_of_option;
-use crate::client::Client;
-use crate::output::error::Failure;
 
 const PARTITION: &str = "partition";
 const ANY_PARTITION: &str = "*";

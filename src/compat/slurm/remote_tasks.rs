@@ -5,14 +5,14 @@
 
 use std::os::unix::process::CommandExt;
 
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_run::pod::remote;
 use tokio::process::Command;
 
 use super::batch::{JobIdentity, program};
 use super::links::links_of_job;
 use super::say;
 use super::step::find_program;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::pod::remote;
 
 /// The positions of a task's GPUs among those of the job on its node. Each node has other names for them.
 pub(super) const GPU_POSITIONS: &str = "FLOCKWORK_SLURM_GPUS";

@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::output::error::{Failure, Kind};
+use flockwork_client::output::error::{Failure, Kind};
 
 /// How often a job looks for a request. A lower value costs more requests to a file server.
 const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,6 +9,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::settings::text;
+use flockwork_client::signals::caught::CaughtSignals;
+use flockwork_run::pod::inheritance::DEVICE_VARIABLES;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rustix::process::Signal;
@@ -16,16 +20,14 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use super::allocation::{Allocation, gpus_of};
-use super::batch::{CaughtSignals, JobIdentity, exit_code, signal_descendants};
-use super::batch_job::{DEVICE_VARIABLES, Export};
+use super::batch::{JobIdentity, exit_code, signal_descendants};
+use super::batch_job::Export;
 use super::job_limits::JobLimits;
 use super::options::{JobFlags, SrunArgs, TimeLimit};
 use super::step_nodes::{JobNodes, per_node_text, spread};
 use super::step_shares::{Need, Reservation, Share, Steps};
 use super::step_streams::Streams;
 use super::{multi_prog, remote_tasks, say};
-use crate::output::error::{Failure, Outcome, exit};
-use crate::settings::text;
 
 /// The most tasks of one step on one node. Slurm has the same limit by default.
 const MAX_TASKS: u32 = 512;

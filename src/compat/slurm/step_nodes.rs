@@ -1,7 +1,8 @@
 //! Knows the nodes of the running job, and spreads tasks over nodes as Slurm does.
 
+use flockwork_client::output::error::Failure;
+
 use super::queries::host_lists::hosts_of_option;
-use crate::output::error::Failure;
 
 /// The nodes of a job that has several, in the order of their ranks.
 #[derive(Debug, Clone, PartialEq, Eq)]

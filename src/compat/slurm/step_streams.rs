@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use flockwork_client::output::error::Failure;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
@@ -16,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use super::batch::{open_input, open_output};
 use super::file_names::FileNameValues;
 use super::options::SrunArgs;
-use crate::output::error::Failure;
 
 /// The size of a piece of input, and the length at which a line of output is written without its end.
 const PIECE_BYTES: usize = 64 << 10;

@@ -5,11 +5,26 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
+use flockwork_client::jobs::facts::exit_code_for_shell;
+use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::session::Session;
+use flockwork_client::settings::os_user::user;
+use flockwork_client::settings::text;
+use flockwork_client::signals::sigterm::OnSigterm;
+use flockwork_client::spec_check::check;
 use flockwork_model::array::{Array, numbers_of, with_literal_braces};
 use flockwork_model::crowding::{GATE_VARIABLE, hash_of_scripts};
 use flockwork_model::job::JobState;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
 use flockwork_model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
+use flockwork_run::submit::context::SubmitContext;
+use flockwork_run::submit::current_dir;
+use flockwork_run::submit::current_dir::{is_on_no_node, path_in_command, path_in_scripts};
+use flockwork_run::submit::job_options::read_stdin;
+use flockwork_run::submit::piped_input::{Source, fail_for_late_data};
+use flockwork_run::submit::run::run_spec;
+use flockwork_run::submit::send::submit_all;
 use jiff::ZonedDateTime;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -21,19 +36,6 @@ use super::numbers::JobNumber;
 use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script};
 use super::placement::{Placement, candidates, fits, subtract_services};
 use super::{advise, header, note_ignored, say};
-use crate::client::watcher::wait_once;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::job::exit_code_for_shell;
-use crate::session::Session;
-use crate::settings::os_user::user;
-use crate::settings::text;
-use crate::submit::context::SubmitContext;
-use crate::submit::current_dir::{self, is_on_no_node, path_in_command, path_in_scripts};
-use crate::submit::job_options::{check, read_stdin};
-use crate::submit::piped_input::{Source, fail_for_late_data};
-use crate::submit::run::run_spec;
-use crate::submit::send::submit_all;
-use crate::submit::sigterm::OnSigterm;
 
 /// How long `srun` waits for the first byte of a pipe. Many callers leave a pipe open and never write to it.
 const FIRST_INPUT_TIMEOUT: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };

@@ -10,6 +10,16 @@ use std::time::Instant;
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use flockwork_client::http::Client;
+use flockwork_client::http::job_list::note_missing_jobs;
+use flockwork_client::jobs::job_status::show_status;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::notes;
+use flockwork_client::jobs::since::Since;
+use flockwork_client::jobs::work::note_newer_retry;
+use flockwork_client::output::error::{Outcome, exit, print_failure};
+use flockwork_client::output::render::{OutputForm, note, now, printable, write_stderr};
+use flockwork_client::session::Session;
 use flockwork_model::array::{COLUMN_PREFIX, Row, has_placeholder};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
@@ -18,20 +28,11 @@ use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, LogLine};
 use serde_json::json;
 
-pub(crate) use self::one_run::FailedOutput;
-pub(crate) use self::printing::write_now;
+pub use self::one_run::FailedOutput;
+pub use self::printing::write_now;
 use self::read_ahead::ReadAhead;
 use self::reader::RETRY_DELAY;
-pub(crate) use self::reader::{LogEnd, LogReader};
-use super::since::Since;
-use crate::client::job_list::note_missing_jobs;
-use crate::client::job_status::show_status;
-use crate::client::work::note_newer_retry;
-use crate::client::{Client, notes};
-use crate::job_names::Intent;
-use crate::output::error::{Outcome, exit, print_failure};
-use crate::output::render::{OutputForm, note, now, printable, write_stderr};
-use crate::session::Session;
+pub use self::reader::{LogEnd, LogReader};
 
 /// The number of tasks that are read at once.
 const TASKS_PER_PAGE: usize = 1_000;
@@ -42,7 +43,7 @@ const PAGE_AGE_FACTOR: u32 = 10;
 
 /// `flockwork logs`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct LogsArgs {
+pub struct LogsArgs {
     /// IDs of the jobs, their beginnings, their names, or `last`; the output is shown one job after the other
     #[arg(value_name = "ID", required = true)]
     jobs: Vec<String>,
@@ -79,7 +80,7 @@ fn stream_named(name: &str) -> Stream {
     if name == "stdout" { Stream::Stdout } else { Stream::Stderr }
 }
 
-pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
+pub async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut code = exit::SUCCESS;
     for job in &session.find_all(&client, &args.jobs, Intent::Output).await? {

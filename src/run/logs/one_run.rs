@@ -20,7 +20,7 @@ const MAX_HELD_BYTES: usize = 64 << 20;
 
 /// The treatment of the output of an attempt that fails and is retried.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) enum FailedOutput {
+pub enum FailedOutput {
     /// The same as of a lost attempt.
     #[default]
     Replaced,

@@ -1,11 +1,11 @@
 //! Writes the output of a job to the streams of the command, around a progress bar.
 
+use flockwork_client::output::render::note;
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Stream;
 use indicatif::ProgressBar;
 
 use super::one_run::OneRun;
-use crate::output::render::note;
 
 /// The next item to print.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ pub(super) fn keep_last(queued: &mut Vec<Output>, count: usize) -> bool {
 }
 
 /// Writes to standard output or standard error, and flushes it, so that errors are returned here.
-pub(crate) fn write_now(stream: Stream, bytes: &[u8]) -> std::io::Result<()> {
+pub fn write_now(stream: Stream, bytes: &[u8]) -> std::io::Result<()> {
     use std::io::Write;
     match stream {
         Stream::Stdout => {

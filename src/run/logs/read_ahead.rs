@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::id::ObjectId;
 use flockwork_views::{JobView, LogLine, MAX_JOBS_PER_READ};
 
 use super::LogsArgs;
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
 
 #[derive(Debug)]
 pub(super) struct ReadAhead {

@@ -11,6 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::http::compression::ReadError;
+use flockwork_client::http::endpoints::LogQuery;
+use flockwork_client::jobs::notes;
+use flockwork_client::jobs::watcher::{accept_success, wait_once};
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::{OutputForm, beside_bars, note};
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::time::Timestamp;
@@ -20,12 +27,6 @@ use serde_json::Value;
 
 use super::one_run::{FailedOutput, OneRun};
 use super::printing::{Output, keep_last, print, write_now};
-use crate::client::compression::ReadError;
-use crate::client::endpoints::LogQuery;
-use crate::client::watcher::{accept_success, wait_once};
-use crate::client::{Client, notes};
-use crate::output::error::{Failure, Kind};
-use crate::output::render::{OutputForm, beside_bars, note};
 
 /// The longest line of the log stream. A piece of output is far smaller.
 const MAX_LINE_BYTES: usize = 16 << 20;
@@ -82,7 +83,7 @@ struct MissingParts {
 
 /// How one request for output ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum LogEnd {
+pub enum LogEnd {
     /// The node has sent all output; when following, up to the end of the job.
     Complete,
     /// The connection was lost, for this reason. The next request goes to another node.
@@ -91,7 +92,7 @@ pub(crate) enum LogEnd {
 
 /// Reads and shows the output of one job.
 #[derive(Debug)]
-pub(crate) struct LogReader<'a> {
+pub struct LogReader<'a> {
     client: &'a Client,
     job: ObjectId,
     form: OutputForm,
@@ -112,15 +113,15 @@ pub(crate) struct LogReader<'a> {
     /// Why no node has sent the output to its end.
     broken: Option<String>,
     /// The text before each line. With a tag, also an empty one, only complete lines are printed.
-    pub(crate) tag: Option<String>,
+    pub tag: Option<String>,
     /// Whether an incomplete last line gets a line end, if lines have tags or times.
-    pub(crate) adds_last_line_end: bool,
+    pub adds_last_line_end: bool,
     /// The incomplete last line of each stream, if lines have tags or times.
     open_lines: BTreeMap<Stream, OpenLine>,
     /// Received items that are not printed yet.
     queued: Vec<Output>,
     /// Gets the output, if it is not printed.
-    pub(crate) captured: Option<Vec<(Stream, Vec<u8>)>>,
+    pub captured: Option<Vec<(Stream, Vec<u8>)>>,
     /// Print only this number of lines, when a node has sent all output.
     pub(super) tail: Option<usize>,
     /// Request only so many bytes at the end of each output.
@@ -148,7 +149,7 @@ pub(crate) struct LogReader<'a> {
 }
 
 impl<'a> LogReader<'a> {
-    pub(crate) fn new(client: &'a Client, job: ObjectId, form: OutputForm) -> Self {
+    pub fn new(client: &'a Client, job: ObjectId, form: OutputForm) -> Self {
         Self {
             client,
             job,
@@ -182,7 +183,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Lets [`follow`](Self::follow) give a file or pipe the standard output of only one attempt.
-    pub(crate) fn keep_to_one_run(&mut self, failed_output: FailedOutput) {
+    pub fn keep_to_one_run(&mut self, failed_output: FailedOutput) {
         self.one_run = OneRun::of_stdout(failed_output);
     }
 
@@ -192,7 +193,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Returns the job, if the last line of the output has said that it has succeeded.
-    pub(crate) fn take_success(&mut self) -> Result<Option<JobView>, Failure> {
+    pub fn take_success(&mut self) -> Result<Option<JobView>, Failure> {
         let Some(raw) = self.succeeded_job.take() else { return Ok(None) };
         let job = accept_success(self.client, &raw)?;
         if self.is_cwd_on_no_node {
@@ -246,7 +247,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Shows all output until the job has ended, and returns the ended job.
-    pub(crate) async fn follow(&mut self) -> Result<JobView, Failure> {
+    pub async fn follow(&mut self) -> Result<JobView, Failure> {
         let mut tries_after_end = 0;
         loop {
             let error = match self.read(true).await {
@@ -321,7 +322,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Shows the output that has not been shown yet. With `follow`, returns when the job has ended.
-    pub(crate) async fn read(&mut self, follow: bool) -> Result<LogEnd, Failure> {
+    pub async fn read(&mut self, follow: bool) -> Result<LogEnd, Failure> {
         loop {
             if let Some(end) = self.read_response(follow).await? {
                 return Ok(end);
@@ -435,7 +436,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Shows the whole output of an ended job, which another request has brought.
-    pub(crate) async fn show_whole(&mut self, lines: Vec<LogLine>) -> Result<(), Failure> {
+    pub async fn show_whole(&mut self, lines: Vec<LogLine>) -> Result<(), Failure> {
         for line in lines {
             let json = serde_json::to_vec(&line)?;
             self.handle_line(line, &json)?;
@@ -617,7 +618,7 @@ impl<'a> LogReader<'a> {
 
     /// Returns an error if output is missing. With the ended `job`, only the attempts of its output count: the output of
     /// a lost attempt does not matter if the next attempt has started from the beginning.
-    pub(crate) fn incomplete(&self, job: Option<&JobView>) -> Option<Failure> {
+    pub fn incomplete(&self, job: Option<&JobView>) -> Option<Failure> {
         if let Some(why) = &self.broken {
             return Some(Failure::new(Kind::Unreachable, format!("the output is incomplete: {why}")));
         }

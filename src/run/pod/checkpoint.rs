@@ -6,18 +6,16 @@ use std::io::{self, Cursor};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
 use flockwork_model::file::{FileRef, MAX_FILE_BYTES, TOP, Tree, check_path, link_destination};
-use flockwork_model::stored::REPLACEABLE_HEADER;
-use flockwork_model::stored::{Contents, DirectoryBody, MAX_TREE_FILES, shards};
-use futures_util::TryStreamExt;
-use futures_util::{StreamExt, stream};
+use flockwork_model::stored::{Contents, DirectoryBody, MAX_TREE_FILES, REPLACEABLE_HEADER, shards};
+use flockwork_workspace::input_files::sources::{LocalFile, Packed, Source};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio_util::io::ReaderStream;
 
 use super::{Answer, PodApi};
-use crate::output::error::{Failure, Kind};
-use crate::submit::input_files::sources::{LocalFile, Packed, Source};
 
 /// The number of files of a directory that are sent at the same time.
 const MAX_PARALLEL_FILES: usize = 8;

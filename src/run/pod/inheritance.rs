@@ -10,8 +10,17 @@ use std::io;
 use rustix::fs::Mode;
 use rustix::process::{Resource, getrlimit, umask};
 
-use crate::compat::slurm::DEVICE_VARIABLES;
 use flockwork_model::round::{HOST_FILE_VARIABLES, INTERFACE_VARIABLES};
+
+/// Variables that name the GPUs of a process. The values of the submitter describe another machine.
+pub const DEVICE_VARIABLES: [&str; 6] = [
+    "CUDA_VISIBLE_DEVICES",
+    "CUDA_DEVICE_ORDER",
+    "GPU_DEVICE_ORDINAL",
+    "HIP_VISIBLE_DEVICES",
+    "ROCR_VISIBLE_DEVICES",
+    "ZE_AFFINITY_MASK",
+];
 
 /// The limits that all shells can set, each with its option of `ulimit` and its unit.
 const LIMITS: [(Resource, char, u64); 8] = [

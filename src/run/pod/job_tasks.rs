@@ -17,6 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::note;
 use parking_lot::{Mutex, MutexGuard};
 
 use flockwork_io::machine::MemoryKills;
@@ -32,9 +35,6 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::PodApi;
-use crate::json::spec_of;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::note;
 
 /// The exit code of a task that has lost a process to the OOM killer.
 const KILLED: u8 = (SIGNAL_CODE + SIGKILL) as u8;

@@ -4,23 +4,22 @@
 //! settings file nor `--addr`. Outside a job, it fails with a usage error.
 
 mod checkpoint;
-mod inheritance;
+pub mod inheritance;
 mod job_tasks;
-pub(super) mod remote;
+pub mod remote;
 
 use std::io::Read;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Subcommand;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::note;
 use flockwork_model::blob::MAX_RESULT_BYTES;
 use flockwork_model::file::FileRef;
 use flockwork_model::pod::TASKS_ARGUMENT;
 use serde::Deserialize;
 use serde_json::json;
-
-use super::output::error::{Failure, Kind, Outcome, exit};
-use super::output::render::note;
 
 /// How long the node may take to answer. It answers a checkpoint when enough nodes have stored it, or after a timeout
 /// of its own.
@@ -28,7 +27,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// `flockwork pod`.
 #[derive(Debug, Clone, Subcommand)]
-pub(crate) enum PodCommand {
+pub enum PodCommand {
     /// Report that the job is alive, for --heartbeat-timeout
     Heartbeat,
     /// Report the progress of the job
@@ -71,7 +70,7 @@ pub(crate) enum PodCommand {
 
 /// The address and the token for reports to the job's node.
 #[derive(Debug)]
-pub(crate) struct PodApi {
+pub struct PodApi {
     url: String,
     token: String,
     /// Created with the first report.
@@ -80,7 +79,7 @@ pub(crate) struct PodApi {
 
 impl PodApi {
     /// Reads the environment that the node set for this job.
-    pub(crate) fn of_this_job() -> Result<Self, Failure> {
+    pub fn of_this_job() -> Result<Self, Failure> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         match (variable("FLOCKWORK_POD_URL"), variable("FLOCKWORK_POD_TOKEN")) {
             (Some(url), Some(token)) => Ok(Self { url, token, client: OnceLock::new() }),
@@ -95,7 +94,7 @@ impl PodApi {
     ///
     /// # Errors
     /// The node does not answer, or refuses the report.
-    pub(crate) async fn send(&self, kind: &str, body: Vec<u8>) -> Result<Answer, Failure> {
+    pub async fn send(&self, kind: &str, body: Vec<u8>) -> Result<Answer, Failure> {
         self.answer_to(self.request(kind)?.timeout(ANSWER_TIMEOUT).body(body)).await
     }
 
@@ -144,16 +143,16 @@ fn unreachable(error: reqwest::Error) -> Failure {
 
 /// The time limit of a running job after `flockwork update`.
 #[derive(Debug, Deserialize)]
-pub(super) struct ChangedTimeLimit {
+pub struct ChangedTimeLimit {
     /// `None` if the limit was removed.
-    pub(super) seconds: Option<u64>,
+    pub seconds: Option<u64>,
 }
 
 /// The used fields of the node's answer.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Answer {
-    pub(super) time_limit: Option<ChangedTimeLimit>,
+pub struct Answer {
+    pub time_limit: Option<ChangedTimeLimit>,
     /// Whether the OOM killer has ended a process of this attempt.
     lost_process: bool,
     stored: Option<u32>,
@@ -170,7 +169,7 @@ struct ErrorMessage {
 }
 
 /// Runs a command of `flockwork pod`.
-pub(crate) fn pod(command: PodCommand) -> Outcome {
+pub fn pod(command: PodCommand) -> Outcome {
     let api = PodApi::of_this_job()?;
     let (kind, body) = match command {
         PodCommand::Heartbeat => ("heartbeat", Vec::new()),
@@ -200,7 +199,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
 }
 
 /// Ends this attempt and begins the job again.
-pub(crate) async fn requeue() -> Outcome {
+pub async fn requeue() -> Outcome {
     post(&PodApi::of_this_job()?, "requeue", Vec::new()).await
 }
 

@@ -4,14 +4,14 @@
 //! - `inheritance` adapts the variables and paths to the other rank.
 
 use super::inheritance::Inheritance;
+use flockwork_client::output::error::{Failure, Outcome};
+use flockwork_client::signals::caught::CaughtSignals;
 use flockwork_io::tunnel::{Message, PROTOCOL, Tunnel};
 use reqwest::StatusCode;
 use reqwest::header::{CONNECTION, UPGRADE};
 use serde_json::json;
 
 use super::{PodApi, unreachable};
-use crate::compat::slurm::CaughtSignals;
-use crate::output::error::{Failure, Outcome};
 use crate::tunnels::remote_process::show_output;
 
 /// `flockwork pod rsh`. As with ssh, a shell reads the words. If the directory is missing, it stays in that of the rank.
@@ -20,7 +20,7 @@ pub(super) async fn rsh(host: &str, words: &[String]) -> Outcome {
 }
 
 /// Runs the program of the node in the present directory of the rank `host`.
-pub(crate) async fn run_flockwork(host: &str, arguments: Vec<String>) -> Outcome {
+pub async fn run_flockwork(host: &str, arguments: Vec<String>) -> Outcome {
     run(host, "|| exit", r#""${FLOCKWORK_PROGRAM:-flockwork}""#, arguments).await
 }
 

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::json_array::JsonArrayOption;
 use flockwork_model::schedule::{Missed, Overlap, Schedule};
 use flockwork_model::spec::Spec;
 use flockwork_model::time::duration;
 
 use super::file_defaults::FileDefaults;
 use super::job_options::JobOptions;
-use crate::output::error::Failure;
-use crate::output::json_array::JsonArrayOption;
 
 /// `flockwork submit`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct SubmitArgs {
+pub struct SubmitArgs {
     #[command(flatten)]
     pub(super) options: JobOptions,
     /// Submit the specs in this file (- for standard input): a JSON object, an array, or one object per line. A file

@@ -3,11 +3,10 @@
 //! `--sync` sends the directory at the submit, and only a command on this machine brings files back. So an order among
 //! the jobs alone does not pass files on.
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::session::Session;
 use flockwork_model::id::ObjectId;
-
-use crate::jobs::fetch::sync::{SyncedDir, fetch_advice};
-use crate::output::error::Failure;
-use crate::session::Session;
+use flockwork_workspace::fetch::sync::{SyncedDir, fetch_advice};
 
 pub(super) async fn check(session: &Session, awaited: &[ObjectId]) -> Result<(), Failure> {
     let mut local = None;

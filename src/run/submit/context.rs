@@ -7,22 +7,21 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_model::spec::{Driver, SUBMITTER_VARIABLES};
-
-use crate::output::error::Failure;
-use crate::output::render::note;
 
 /// The fields of a spec that come from the submitting shell.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct SubmitContext {
-    pub(crate) cwd: Option<String>,
+pub struct SubmitContext {
+    pub cwd: Option<String>,
     pub(crate) cwd_optional: bool,
-    pub(crate) submitter_env: BTreeMap<String, String>,
+    pub submitter_env: BTreeMap<String, String>,
 }
 
 impl SubmitContext {
     /// Reads the context of this process. `cwd` is the value of `--cwd`, and `env` the values of `--env`.
-    pub(crate) fn read(driver: Driver, cwd: Option<&str>, env: &BTreeMap<String, String>) -> Result<Self, Failure> {
+    pub fn read(driver: Driver, cwd: Option<&str>, env: &BTreeMap<String, String>) -> Result<Self, Failure> {
         if driver != Driver::Process {
             return Ok(Self { cwd: cwd.map(str::to_owned), ..Self::default() });
         }

@@ -15,16 +15,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::printable;
 use flockwork_model::array::fill_text;
 use flockwork_model::shell::{possible_commands, possible_values, words};
 use flockwork_model::spec::{CwdOrigin, Spec};
 use flockwork_views::CHECK_CWD_HEADER;
 use globset::Glob;
 use serde_json::Value;
-
-use crate::json::spec_of;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::printable;
 
 /// After so many words, a search lists their directories, because each further word could cost a request to a file server.
 const MAX_SINGLE_LOOKUPS: usize = 1_000;
@@ -35,7 +34,7 @@ const LISTING_PROGRAMS: [&str; 4] = ["ls", "du", "find", "tree"];
 /// Returns the rest of an absolute path that leads into the current directory.
 ///
 /// Two slashes after the directory mean the node's path. So does a program of an environment, since that is never sent.
-pub(crate) fn below_here(path: &str) -> Option<&str> {
+pub fn below_here(path: &str) -> Option<&str> {
     let rest = SPELLINGS.iter().find_map(|dir| path.strip_prefix(dir)?.strip_prefix('/'))?;
     Some(rest).filter(|rest| !rest.starts_with('/') && !rest.starts_with("bin/") && !rest.contains("/bin/"))
 }
@@ -56,7 +55,7 @@ pub(super) static SPELLINGS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 /// Returns the value of `cwd_origin` for a job that starts in the current directory by default.
-pub(crate) fn origin(needed_for: Option<String>) -> Option<Box<CwdOrigin>> {
+pub fn origin(needed_for: Option<String>) -> Option<Box<CwdOrigin>> {
     let directory = flockwork_io::directory_id::read(Path::new(".")).ok()?;
     Some(Box::new(CwdOrigin { directory, needed_for, path: None }))
 }
@@ -85,7 +84,7 @@ pub(super) fn take_origin(specs: &mut [Value]) -> Result<Option<CwdOrigin>, Fail
 }
 
 /// Whether all nodes have said that they lack the directory.
-pub(crate) fn is_on_no_node(failure: &Failure) -> bool {
+pub fn is_on_no_node(failure: &Failure) -> bool {
     failure.field.as_deref() == Some(CHECK_CWD_HEADER)
 }
 
@@ -118,12 +117,12 @@ fn find_in_spec(search: &mut Search<'_>, spec: &Spec) -> Option<String> {
 }
 
 /// Returns the first word of a command that names something in the current directory.
-pub(crate) fn path_in_command(command: &[String]) -> Option<String> {
+pub fn path_in_command(command: &[String]) -> Option<String> {
     find_in_command(&mut Search::of(Path::new(".")), command)
 }
 
 /// The same for lines of a shell.
-pub(crate) fn path_in_scripts<'a>(mut scripts: impl Iterator<Item = &'a str>) -> Option<String> {
+pub fn path_in_scripts<'a>(mut scripts: impl Iterator<Item = &'a str>) -> Option<String> {
     let mut search = Search::of(Path::new("."));
     scripts.find_map(|script| find_in_script(&mut search, script))
 }
@@ -233,8 +232,8 @@ mod tests {
     /// The Python package runs the same cases.
     #[test]
     fn command_needs_the_directory_if_a_word_names_something_there() {
-        let cases: Value =
-            serde_json::from_str(include_str!("../../../tests/common/commands_with_paths.json")).unwrap();
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/common/commands_with_paths.json");
+        let cases: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         for file in cases["files"].as_array().unwrap() {
             let path = dir.path().join(file.as_str().unwrap());

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use flockwork_client::output::render::{quoted, shortened};
 use flockwork_model::array::any_text_of_array;
 use flockwork_model::resources::Memory;
 use flockwork_model::shell::{pieces, possible_words, scripts_in};
@@ -11,7 +12,6 @@ use flockwork_model::spec::Spec;
 
 use super::current_dir::{SPELLINGS, below_here};
 use super::warnings;
-use crate::output::render::shortened;
 
 /// Checks a new spec, and prints its warnings.
 pub(super) fn check_spec(spec: &Spec) -> Result<(), String> {
@@ -53,7 +53,7 @@ pub(super) fn check_tasks(template: &Spec, lines: &[String]) -> Result<(), Strin
 }
 
 /// Reads the memory of a job. Slurm counts a number without a unit in MiB, and the HTTP interface in bytes.
-pub(crate) fn job_memory(text: &str) -> Result<Memory, String> {
+pub fn job_memory(text: &str) -> Result<Memory, String> {
     let memory: Memory = text.parse()?;
     if text.parse::<f64>().is_ok() && (1..1 << 20).contains(&memory.bytes) {
         return Err(format!("{text} needs a unit: write {text}MiB, {text}GiB, or {text}B for bytes"));
@@ -62,7 +62,7 @@ pub(crate) fn job_memory(text: &str) -> Result<Memory, String> {
 }
 
 /// Refuses the paths of local files that the copy of the directory does not have.
-pub(crate) fn check_paths_of_synced_job(command: &[String]) -> Result<(), String> {
+pub fn check_paths_of_synced_job(command: &[String]) -> Result<(), String> {
     let words = || command.iter().flat_map(|word| word.split([' ', '\t', '\n', '=', '<', '>', '"', '\'', ';', '(']));
     for word in command {
         for (at, top) in SPELLINGS.iter().flat_map(|top| word.match_indices(top.as_str())) {
@@ -87,9 +87,7 @@ pub(crate) fn check_paths_of_synced_job(command: &[String]) -> Result<(), String
         Some(path) => Err(format!(
             "--sync sends only the current directory, so the job lacks {path}: go to the directory above, and begin the \
              command with `env -C {}`. If the job does not read this path, write ./{path}",
-            crate::local::node_process::quoted(
-                &std::env::current_dir().unwrap_or_default().file_name().unwrap_or_default().to_string_lossy()
-            )
+            quoted(&std::env::current_dir().unwrap_or_default().file_name().unwrap_or_default().to_string_lossy())
         )),
         None => Ok(()),
     }

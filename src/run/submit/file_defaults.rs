@@ -1,11 +1,10 @@
 //! Applies the options of `submit -f` to the specs and steps of its file. A field that the file sets stays as it is.
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::hook::Trigger;
 use flockwork_model::spec::Spec;
+use flockwork_workspace::input_files::PROJECT;
 use serde_json::{Map, Value};
-
-use super::input_files::PROJECT;
-use crate::output::error::Failure;
 
 /// The values of the options, for the fields that a spec does not set.
 #[derive(Debug)]

@@ -6,32 +6,32 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::SystemTime;
 
+use flockwork_client::http::{Client, random_key};
+use flockwork_client::jobs::facts::exit_code_for_shell;
+use flockwork_client::jobs::report::{describe_reuse, report_many, show_notes_of_steps};
+use flockwork_client::jobs::watcher::{Watcher, wait_once};
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{note, printable};
+use flockwork_client::session::Session;
+use flockwork_client::settings::text;
+use flockwork_client::signals::sigterm::OnSigterm;
+use flockwork_client::spec_check::check;
 use flockwork_model::flow::fits_one_flow;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
 use flockwork_views::short_id;
+use flockwork_workspace::input_files::hook_scripts;
+use flockwork_workspace::input_files::leases::{are_whole, with_short_lease};
 use serde_json::Value;
 
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
 use super::file_defaults::FileDefaults;
 use super::flow_file::Flow;
-use super::input_files::hook_scripts;
-use super::input_files::leases::{are_whole, with_short_lease};
-use super::job_options::check;
 use super::lines::with_names_of_columns;
 use super::replace::Replaced;
-use super::report::{describe_reuse, report_many, show_notes_of_steps};
 use super::send::{dry_run, submit_all};
-use super::sigterm::OnSigterm;
-use crate::client::watcher::{Watcher, wait_once};
-use crate::client::{Client, random_key};
-use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::job::exit_code_for_shell;
-use crate::output::render::{note, printable};
-use crate::session::Session;
-use crate::settings::text;
 
 /// How often the command submits a flow whose steps are not stored yet. Each answer waits for them for a while.
 const MAX_SUBMITS: usize = 4;

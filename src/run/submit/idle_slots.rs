@@ -2,16 +2,15 @@
 //!
 //! The default itself cannot follow the size of the cluster, because a repeated submit with a key must send the same spec.
 
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::json::spec_of;
+use flockwork_client::output::render::warn;
 use flockwork_model::array::{Array, MAX_TASKS};
 use flockwork_model::member::Status;
 use flockwork_model::spec::Spec;
 use flockwork_views::NodeView;
 use serde_json::Value;
-
-use super::warnings::warn;
-use crate::client::Client;
-use crate::cluster::nodes::members;
-use crate::json::spec_of;
 
 /// With several jobs for each slot, few slots idle while the last jobs run.
 const JOBS_PER_SLOT: usize = 4;
@@ -45,7 +44,7 @@ fn with_default_grouping(array: &Array) -> Option<Array> {
 }
 
 /// Counts slots, CPUs and memory. Other needs can lower the number further.
-pub(crate) fn jobs_at_once(spec: &Spec, node: &NodeView) -> usize {
+pub fn jobs_at_once(spec: &Spec, node: &NodeView) -> usize {
     let limits = [
         u64::from(node.slots.total).checked_div(spec.slots.into()),
         ((node.capacity.cpus * 1_000.0) as u64).checked_div(spec.cpus.millis.into()),

@@ -10,6 +10,12 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
+use flockwork_client::jobs::names::{Intent, Named, full_id};
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::session::Session;
+use flockwork_client::settings::hooks::Hooks;
+use flockwork_client::settings::values::{key_value, named_resource};
 use flockwork_model::dependency::Dependency;
 use flockwork_model::file::{plain_path, plain_pattern};
 use flockwork_model::id::ObjectId;
@@ -18,22 +24,17 @@ use flockwork_model::queue::Queue;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
 use flockwork_model::service::{Check, Service, parse_name};
 use flockwork_model::spec::{
-    Backoff, Driver, Durability, InvalidField, Limit, MAX_SPEC_BYTES, OnPartition, Pull, Spec, Stdin, is_mpi_launcher,
+    Backoff, Driver, Durability, Limit, MAX_SPEC_BYTES, OnPartition, Pull, Spec, Stdin, is_mpi_launcher,
 };
 use flockwork_model::time::duration;
+use flockwork_workspace::input_files;
+use flockwork_workspace::input_files::leases::with_short_lease;
+use flockwork_workspace::input_files::{InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
+use flockwork_workspace::software::{SentSoftware, SoftwareSender, environments_among};
 use serde_json::Value;
 
 use super::context::SubmitContext;
 use super::doubts::job_memory;
-use super::hooks::Hooks;
-use super::input_files::leases::with_short_lease;
-use super::input_files::{self, InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
-use super::software::{SentSoftware, SoftwareSender, environments_among};
-use crate::client::work::Works;
-use crate::job_names::{Intent, Named, full_id};
-use crate::output::error::{Failure, Kind};
-use crate::output::render::shortened;
-use crate::session::Session;
 
 /// The options that describe a job.
 #[derive(Debug, Clone, Args)]
@@ -458,7 +459,7 @@ impl JobOptions {
         Service { name: name.to_owned(), port, check: self.check.clone().unwrap_or_default() }
     }
 
-    /// Returns the spec of a job that runs `command`. Call [`check`] before sending it.
+    /// Returns the spec of a job that runs `command`. Call `spec_check::check` before sending it.
     pub(crate) fn spec(&self, command: Vec<String>) -> Result<Spec, Failure> {
         // Docker's option takes a policy, which would become the program here.
         let is_policy = |word: &&String| ["always", "no", "on-failure", "unless-stopped"].contains(&word.as_str());
@@ -584,34 +585,8 @@ fn service(text: &str) -> Result<(String, u16), String> {
     Ok((parse_name(name)?, port.ok_or("the port must be a number from 1 to 65535")?))
 }
 
-/// Validates a spec like a node does. An invalid option is thus a usage error, and no request is sent.
-pub(crate) fn check(spec: &Spec) -> Result<(), Failure> {
-    let Err(InvalidField { field, message }) = spec.validate() else { return Ok(()) };
-    // The field of a step, such as `steps.train.restart`, has no option.
-    if field.starts_with("steps.") {
-        return Err(Failure::usage(format!("{field}: {message}")));
-    }
-    let option = match field.strip_prefix("schedule.").unwrap_or(&field).split('.').next().unwrap_or_default() {
-        "array" if field == "array.tasks_per_job" => "--tasks-per-job".to_owned(),
-        "command" => "CMD".to_owned(),
-        "memory" => "--mem".to_owned(),
-        "gpu_memory" => "--gpu-mem".to_owned(),
-        "files_in" => "--in".to_owned(),
-        "files_out" => "--out".to_owned(),
-        "limits" => "--limit".to_owned(),
-        "resources" => "--resource".to_owned(),
-        field => format!("--{}", field.replace('_', "-")),
-    };
-    let value = match serde_json::to_value(spec)?.get(&field) {
-        Some(Value::String(text)) => format!(" `{}`", shortened(text, 60)),
-        Some(Value::Number(number)) => format!(" {number}"),
-        Some(_) | None => String::new(),
-    };
-    Err(Failure::usage(format!("{option}{value}: {message}")))
-}
-
 /// The values of several `K!=V` with one key add up.
-pub(crate) fn required_labels(pairs: &[(String, String)]) -> BTreeMap<String, String> {
+pub fn required_labels(pairs: &[(String, String)]) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::new();
     for (label, value) in pairs {
         let earlier = labels.remove(label).filter(|_| label.ends_with('!'));
@@ -621,7 +596,7 @@ pub(crate) fn required_labels(pairs: &[(String, String)]) -> BTreeMap<String, St
 }
 
 /// Reads a job's standard input from a file, or from this command's standard input if `from` is `-`.
-pub(crate) fn read_stdin(from: &str) -> Result<Stdin, Failure> {
+pub fn read_stdin(from: &str) -> Result<Stdin, Failure> {
     let unreadable = |error: std::io::Error| Failure::usage(format!("cannot read --stdin {from}: {error}"));
     let mut content = Vec::new();
     let limit = MAX_SPEC_BYTES as u64 + 1;
@@ -643,21 +618,6 @@ pub(crate) fn read_stdin(from: &str) -> Result<Stdin, Failure> {
             .with_hint("put the input where every node can read it, and pass its path to the job"));
     }
     Ok(input)
-}
-
-/// Reads `NAME=N`. A node and [`check`] test the name.
-pub(crate) fn named_resource(text: &str) -> Result<(String, u32), String> {
-    let wrong = || format!("`{text}` is not NAME=N, such as license=1");
-    let (name, number) = text.split_once('=').ok_or_else(wrong)?;
-    Ok((name.to_owned(), number.parse().map_err(|_| wrong())?))
-}
-
-/// Reads `K=V`.
-pub(crate) fn key_value(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err("write NAME=VALUE".to_owned()),
-    }
 }
 
 fn exit_code(text: &str) -> Result<i32, String> {

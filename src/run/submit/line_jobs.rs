@@ -2,13 +2,13 @@
 //!
 //! With `--key K`, the job of line N has the key `K/N`.
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::spec_check::check;
 use flockwork_model::array::{fill_text, has_line};
 use flockwork_model::spec::{Spec, Stdin};
 use serde_json::Value;
 
 use super::lines::{has_line_in_option, job_of_line};
-use crate::output::error::Failure;
-use crate::submit::job_options::check;
 
 /// Returns the standard input of the jobs, if it is text.
 fn input_text(template: &Spec) -> Option<&str> {

@@ -2,8 +2,14 @@
 //!
 //! With `--parallel` or `--halt`, each array waits for the one before it. The nodes then keep the limits without the client.
 
+use flockwork_client::http::Client;
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
+use flockwork_client::settings::state::{Growth, ListPart};
 use flockwork_model::array::Halt;
-use flockwork_model::array::group::{self, GROUP_KEY_PREFIX};
+use flockwork_model::array::group::GROUP_KEY_PREFIX;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
@@ -11,28 +17,17 @@ use flockwork_views::JobView;
 use serde_json::Value;
 
 use super::send::{SubmittedJob, print_submitted, submit_all};
-use crate::client::Client;
-use crate::json::spec_of;
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::session::Session;
-use crate::settings::state::{Growth, ListPart};
 
 /// A longer list gets a warning.
 const MAX_USUAL_JOBS: usize = 1_000_000;
 
 /// Returns a base for the keys of a new group. With a task's number, it is no longer than the key of any other job.
-pub(crate) fn random_base(arrays: usize) -> String {
+pub fn random_base(arrays: usize) -> String {
     format!("{GROUP_KEY_PREFIX}{:016x}-{arrays}", rand::random::<u64>())
 }
 
-/// Returns how many arrays the group of this one should have, unless the user has chosen its key.
-pub(crate) fn planned_arrays(array: &JobView) -> Option<usize> {
-    group::planned_arrays(array.spec.key.as_ref()?.rsplit_once('/')?.0)
-}
-
 /// Lets `last` stand for these arrays, and prints the id of their group.
-pub(crate) async fn announce(session: &Session, client: &Client, parts: &[ListPart]) {
+pub async fn announce(session: &Session, client: &Client, parts: &[ListPart]) {
     remember(session, parts);
     if let Some(last) = parts.last()
         && let Ok(JobView { group: Some(group), .. }) = client.job(last.id).await
@@ -49,23 +44,24 @@ fn remember(session: &Session, parts: &[ListPart]) {
 
 /// A group whose number of arrays is unknown until its end.
 #[derive(Debug)]
-pub(crate) struct GrowingList {
+pub struct GrowingList {
     base: String,
     newest: Option<ListPart>,
 }
 
 impl GrowingList {
-    pub(crate) fn new() -> Self {
+    #[expect(clippy::new_without_default, reason = "each list draws a random id")]
+    pub fn new() -> Self {
         Self { base: random_base(0), newest: None }
     }
 
     /// Returns the key of the next array. A single array is no group.
-    pub(crate) fn next_key(&self, first_task: u32, growth: Growth) -> Option<String> {
+    pub fn next_key(&self, first_task: u32, growth: Growth) -> Option<String> {
         (self.newest.is_some() || growth == Growth::Open).then(|| format!("{}/{first_task}", self.base))
     }
 
     /// Lets `last` stand for all arrays up to this one.
-    pub(crate) fn add(&mut self, session: &Session, id: ObjectId, first_task: u32, growth: Growth) {
+    pub fn add(&mut self, session: &Session, id: ObjectId, first_task: u32, growth: Growth) {
         if self.next_key(first_task, growth).is_some() {
             let part = ListPart { id, first_task, planned_arrays: 0, growth: Some(growth) };
             self.newest = Some(part);
@@ -74,7 +70,7 @@ impl GrowingList {
     }
 
     /// Notes that no further array follows. A later submit of another command keeps its `last`.
-    pub(crate) fn complete(&mut self, session: &Session) {
+    pub fn complete(&mut self, session: &Session) {
         if let Some(part) = &mut self.newest
             && part.growth.replace(Growth::Complete) == Some(Growth::Open)
             && session.state.list_ending_with(part.id).is_some()

@@ -1,65 +1,58 @@
 //! `flockwork submit` sends jobs to the cluster, one or many at a time. `run` and the commands of `compat` share its parts.
 
-pub(super) mod args;
+pub mod args;
 mod awaited_files;
 mod calling_shell;
-pub(super) mod context;
-pub(super) mod ctrl_c;
-pub(super) mod current_dir;
-pub(super) mod doubts;
-pub(crate) mod failure_summary;
+pub mod context;
+pub mod current_dir;
+pub mod doubts;
 mod file_defaults;
 mod flow_file;
 mod flows;
-mod git_command;
-pub(super) mod hooks;
-pub(super) mod idle_slots;
-pub(super) mod input_files;
-pub(super) mod job_options;
+pub mod idle_slots;
+pub mod job_options;
 mod line_jobs;
 mod lines;
-pub(crate) mod long_lists;
-pub(super) mod piped_input;
-pub(super) mod replace;
-mod report;
-pub(super) mod run;
-pub(super) mod send;
-pub(super) mod sigterm;
-pub(crate) mod software;
+pub mod long_lists;
+pub mod piped_input;
+pub mod replace;
+pub mod run;
+pub mod send;
 mod spec_file;
 mod spec_sources;
-pub(super) mod submitted_from;
+pub mod submitted_from;
 mod task_dirs;
 mod terminal_job;
-pub(super) mod warnings;
+pub(crate) mod warnings;
 
+use flockwork_client::jobs::report::{report_arrays, report_end, report_many, report_schedule};
+use flockwork_client::jobs::watcher::{Watcher, wait_once};
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::{Failure, Outcome, exit, print_failure};
+use flockwork_client::output::render::{note, now, quoted};
+use flockwork_client::session::Session;
+use flockwork_client::settings::text;
+use flockwork_client::signals::sigterm::OnSigterm;
 use flockwork_model::array::fill_text;
+use flockwork_workspace::fetch::sync::bring_back;
+use flockwork_workspace::input_files;
+use flockwork_workspace::input_files::hook_scripts;
 use serde_json::Value;
 
 use self::args::{SubmitArgs, schedule};
-pub(crate) use self::lines::ListOrigin;
+pub use self::lines::ListOrigin;
 use self::lines::{
     ListSpecs, read_lines, read_table, specs_of_lines, specs_of_numbers, tasks_of, with_names_of_columns,
 };
 use self::replace::Replaced;
-use self::report::{report_arrays, report_end, report_many, report_schedule};
 use self::send::{dry_run, print_submitted, submit_all};
-use self::sigterm::OnSigterm;
 use self::spec_file::SpecFile;
 use self::spec_sources::{prepare_replacement, spec_of_command, specs_of_file};
-use super::local::node_process::quoted;
-use super::output::error::{Failure, Outcome, exit, print_failure};
-use super::output::render::{note, now};
-use super::session::Session;
-use super::settings::text;
-use crate::client::watcher::{Watcher, wait_once};
-use crate::jobs::fetch::sync::bring_back;
-use crate::json::spec_of;
 
 /// The number of planned times that `submit --dry-run` prints for a schedule.
 const PREVIEWED_RUNS: usize = 5;
 
-pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
+pub async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let lists = [("--file", &args.file), ("--arg-file", &args.arg_file), ("--table", &args.table)];
     if args.options.input() == Some("-")
         && let Some((list, _)) = lists.iter().find(|(_, from)| from.as_deref() == Some("-"))
@@ -171,7 +164,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let is_array = specs.iter().any(|spec| spec.get("array").is_some());
     let is_schedule = is_single && specs[0]["schedule"].is_object();
     let mut client = session.client()?;
-    input_files::hook_scripts::add_to(&mut specs, args.file.as_deref())?;
+    hook_scripts::add_to(&mut specs, args.file.as_deref())?;
     if args.wait {
         client = client.persistent();
         OnSigterm::Continue.watch(&[]);

@@ -10,6 +10,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::note;
 use flockwork_io::procfs;
 use flockwork_model::spec::Stdin;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -17,8 +19,6 @@ use rustix::process::Pid;
 
 use super::calling_shell;
 use super::job_options::read_stdin;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::note;
 
 /// How long a program that has started this command may take to write its first byte.
 const FIRST_BYTE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
@@ -30,7 +30,7 @@ const SILENCE_BEFORE_NOTE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 const WRAPPERS: [&str; 6] = ["timeout", "time", "sudo", "doas", "flock", "strace"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Source {
+pub enum Source {
     /// A terminal, `/dev/null`, or the input of the caller.
     NotGiven,
     /// A file, or the pipe of a shell's pipeline.
@@ -44,7 +44,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    pub(crate) fn of_this_command() -> Self {
+    pub fn of_this_command() -> Self {
         let own = std::io::stdin().as_fd().try_clone_to_owned().map(File::from).and_then(|input| input.metadata());
         let is_data = |own: &fs::Metadata| own.is_file() || own.file_type().is_fifo() || own.file_type().is_socket();
         let Some(own) = own.ok().filter(is_data) else { return Self::NotGiven };
@@ -109,7 +109,7 @@ pub(super) fn read() -> Result<Option<Stdin>, Failure> {
 }
 
 /// Turns the exit `code` 0 into a failure if a pipe that was silent at the submit has data now.
-pub(crate) fn fail_for_late_data(code: u8) -> Outcome {
+pub fn fail_for_late_data(code: u8) -> Outcome {
     if code == exit::SUCCESS && has_data() && matches!(Source::of_this_command(), Source::OpenPipe | Source::Doubtful) {
         return Err(Failure::internal("the job did not get the standard input, which arrived after the submit")
             .with_hint("-i waits for the input, and `</dev/null` leaves it out"));

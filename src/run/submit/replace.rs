@@ -6,21 +6,20 @@
 //! A new schedule waits for the end of the old one, which ends after its runs. So no runs of both overlap, and the old
 //! schedule continues if this command is interrupted.
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::schedule::Overlap;
 use flockwork_model::spec::Spec;
 use flockwork_views::{JobView, short_id};
 
-use crate::client::Client;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::session::Session;
-
 /// A job that another one replaces.
 #[derive(Debug)]
-pub(crate) struct Replaced {
+pub struct Replaced {
     id: ObjectId,
     is_paused: bool,
     /// The old schedule, and those for which it still waits. Empty if the old job is no schedule.
@@ -29,7 +28,7 @@ pub(crate) struct Replaced {
 
 impl Replaced {
     /// Reads the job that `text` names. Fails if the job has ended.
-    pub(crate) async fn find(session: &Session, text: &str) -> Result<Self, Failure> {
+    pub async fn find(session: &Session, text: &str) -> Result<Self, Failure> {
         let name = session.find_one(&session.client()?, text, Intent::Change).await?;
         let job = session.client()?.job(name).await?;
         if job.state.is_terminal() {
@@ -56,12 +55,12 @@ impl Replaced {
     }
 
     /// Returns the idempotency key of the new job.
-    pub(crate) fn key(&self) -> String {
+    pub fn key(&self) -> String {
         format!("replaces-{}", self.id)
     }
 
     /// Says that somebody else has replaced the job, if this is why the new job was refused. `queue` is that of the new job.
-    pub(crate) async fn explain(&self, client: &Client, queue: Option<&str>, refused: Failure) -> Failure {
+    pub async fn explain(&self, client: &Client, queue: Option<&str>, refused: Failure) -> Failure {
         if refused.field.as_deref() != Some("key") {
             return refused;
         }

@@ -4,39 +4,40 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::jobs::facts::exit_code_for_shell;
+use flockwork_client::jobs::failure_summary::Failures;
+use flockwork_client::jobs::job_status::{show_status, spinner_text};
+use flockwork_client::jobs::report::report_end;
+use flockwork_client::jobs::waiting::wait_for;
+use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use flockwork_client::output::render::{OutputForm, add_bar, note};
+use flockwork_client::session::Session;
+use flockwork_client::signals::ctrl_c::CtrlC;
+use flockwork_client::signals::sigterm::{OnSigterm, cancel_and_die};
+use flockwork_client::signals::termination::Termination;
+use flockwork_client::spec_check::check;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::{Spec, Stdin};
 use flockwork_views::{JobView, NodeView, short_id};
+use flockwork_workspace::fetch::sync::{bring_back, fetch_advice};
+use flockwork_workspace::input_files::hook_scripts;
 
-use super::ctrl_c::CtrlC;
-use super::failure_summary::Failures;
-use super::input_files::hook_scripts;
-use super::job_options::{JobOptions, check};
+use super::job_options::JobOptions;
 use super::piped_input::Source;
-use super::report::report_end;
 use super::send::{SubmittedJob, dry_run, print_submitted, submit_all};
-use super::sigterm::{OnSigterm, cancel_and_die};
 use super::{doubts, piped_input, task_dirs, terminal_job};
-use crate::client::Client;
-use crate::client::job_status::{show_status, spinner_text};
-use crate::client::waiting::wait_for;
-use crate::client::watcher::wait_once;
-use crate::compat::parallel::termination::Termination;
-use crate::jobs::fetch::sync::{bring_back, fetch_advice};
-use crate::jobs::logs::{FailedOutput, LogReader, show_output_with_tags};
-use crate::json::spec_of;
-use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::job::exit_code_for_shell;
-use crate::output::render::{OutputForm, add_bar, note};
-use crate::session::Session;
+use crate::logs::{FailedOutput, LogReader, show_output_with_tags};
 
 /// How long a task of `run --each-node` waits for its node by default.
 const EACH_NODE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `flockwork run`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct RunArgs {
+pub struct RunArgs {
     #[command(flatten)]
     options: JobOptions,
     /// Print the id and do not wait, like `flockwork submit`
@@ -59,7 +60,7 @@ pub(crate) struct RunArgs {
     command: Vec<String>,
 }
 
-pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
+pub async fn run(session: &Session, args: &RunArgs) -> Outcome {
     if args.options.input().is_some() || args.tty {
         return Box::pin(run_with_input(session, args, None)).await;
     }
@@ -106,7 +107,7 @@ async fn run_with_input(session: &Session, args: &RunArgs, piped: Option<Stdin>)
 }
 
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether its terminal gets standard input.
-pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
+pub async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
     let syncs = spec.sync;
     let failed_output = FailedOutput::of_run(spec);
     let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);

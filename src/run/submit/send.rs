@@ -9,6 +9,11 @@ use std::io::IsTerminal;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use flockwork_client::http::{Client, random_key};
+use flockwork_client::jobs::job_warnings;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, add_bar, joined, note};
+use flockwork_client::session::Session;
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::CwdOrigin;
 use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
@@ -17,10 +22,6 @@ use serde_json::Value;
 
 use super::current_dir::{self, is_on_no_node};
 use super::idle_slots;
-use crate::client::{Client, job_warnings, random_key};
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, add_bar, joined, note};
-use crate::session::Session;
 
 /// The maximum number of jobs in one request. With so many, the cost of the request itself does not matter.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
@@ -33,7 +34,7 @@ const MAX_SUBMITS_OF_JOB: usize = 4;
 
 /// A node's answer for one submitted job.
 #[derive(Debug)]
-pub(crate) struct SubmittedJob {
+pub struct SubmittedJob {
     raw: Value,
     answer: OutcomeView,
     pub(super) is_below_durability: bool,
@@ -41,7 +42,7 @@ pub(crate) struct SubmittedJob {
 
 impl SubmittedJob {
     /// Fails with the reason if the node refused the job.
-    pub(crate) fn id(&self) -> Result<ObjectId, Failure> {
+    pub fn id(&self) -> Result<ObjectId, Failure> {
         Ok(accepted(&self.answer)?.id)
     }
 
@@ -66,7 +67,7 @@ impl SubmittedJob {
 type ShowJobs<'a> = dyn Fn(&[SubmittedJob]) -> Result<(), Failure> + 'a;
 
 /// Sends the specs in batches, and calls `show` with the new answers after each batch.
-pub(crate) async fn submit_all(
+pub async fn submit_all(
     session: &Session,
     client: &Client,
     mut specs: Vec<Value>,
@@ -267,7 +268,7 @@ pub(super) fn dry_run(session: &Session, specs: &[Value]) -> Outcome {
 }
 
 /// Returns the accepted job, or the reason why the node refused it.
-pub(crate) fn accepted(answer: &OutcomeView) -> Result<&SubmittedView, Failure> {
+pub fn accepted(answer: &OutcomeView) -> Result<&SubmittedView, Failure> {
     match answer {
         OutcomeView::Submitted(job) => Ok(job),
         OutcomeView::Refused { error } => Err(error.clone().into()),

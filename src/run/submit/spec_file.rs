@@ -1,5 +1,9 @@
 //! Recognizes the format of the file of `submit -f`, and reads its specs with errors that name line and field.
 
+use flockwork_client::json::cause;
+use flockwork_client::output::error::Failure;
+use flockwork_client::settings::text;
+use flockwork_client::settings::text::SizeLimit;
 use flockwork_model::array::shell_line::quote_lines;
 use flockwork_model::spec::Spec;
 use flockwork_views::spec_and_unknown_fields;
@@ -8,9 +12,6 @@ use serde_json::{Value, json};
 
 use super::doubts;
 use super::job_options::tidy_paths;
-use crate::json::cause;
-use crate::output::error::Failure;
-use crate::settings::text::{self, SizeLimit};
 
 /// An array of many specs can be one line.
 const LIMIT: SizeLimit = SizeLimit::Line(256 << 20);

@@ -1,14 +1,14 @@
 //! Creates the specs of `flockwork submit` from a command or from a JSON file.
 
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::Failure;
+use flockwork_client::spec_check::check;
 use flockwork_model::spec::Stdin;
 use serde_json::Value;
 
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
-use super::job_options::check;
 use super::replace::Replaced;
 use super::{doubts, spec_file};
-use crate::json::spec_of;
-use crate::output::error::Failure;
 
 /// Returns the spec of one job or schedule with the command of the arguments, and with the `piped` input.
 pub(super) fn spec_of_command(

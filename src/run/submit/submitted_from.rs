@@ -5,12 +5,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use flockwork_client::http::endpoints::jobs::SUBMITTED_FROM;
+use flockwork_client::session::Session;
 use flockwork_model::spec::SubmittedFrom;
-use tokio::sync::OnceCell;
+use flockwork_workspace::input_files::git_command::git_command;
 
 use super::context::current_dir;
-use super::git_command::git_command;
-use crate::session::Session;
 
 /// The longest wait for one answer of Git. On a network file system, `git status` can take minutes.
 const GIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,14 +21,7 @@ const LARGE_INDEX_BYTES: u64 = 256 << 10;
 /// A submit that follows another one so soon comes from a loop.
 const LOOP_INTERVAL: Duration = Duration::from_secs(2);
 
-static HERE: OnceCell<Option<SubmittedFrom>> = OnceCell::const_new();
-
-/// Returns what [`read`] has found. Requests before that call have no origin.
-pub(crate) fn known() -> Option<&'static SubmittedFrom> {
-    HERE.get()?.as_ref()
-}
-
-pub(crate) async fn read(session: &Session) {
+pub async fn read(session: &Session) {
     let reading = || async move {
         let directory = current_dir().ok()?.to_string_lossy().into_owned();
         let mut from = SubmittedFrom { directory, ..SubmittedFrom::default() };
@@ -37,7 +30,7 @@ pub(crate) async fn read(session: &Session) {
         add_git_state(&mut from, is_in_loop).await;
         Some(from)
     };
-    HERE.get_or_init(reading).await;
+    SUBMITTED_FROM.get_or_init(reading).await;
 }
 
 /// Returns `None` at the first question that Git does not answer.

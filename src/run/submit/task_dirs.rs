@@ -2,11 +2,10 @@
 
 use std::path::Path;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::printable;
 use flockwork_model::array::{COLUMN_PREFIX, differs_between_tasks, fill_text, with_literal_braces};
 use flockwork_model::spec::Spec;
-
-use crate::output::error::Failure;
-use crate::output::render::printable;
 
 /// Refuses tasks in one directory that keep files with the same names: each would get those of the others.
 pub(super) fn check_outputs(template: &Spec) -> Result<(), Failure> {

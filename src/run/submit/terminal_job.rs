@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::job_status::show_status;
+use flockwork_client::jobs::report::report_end;
+use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{add_bar, note};
+use flockwork_client::signals::ctrl_c::CtrlC;
+use flockwork_client::signals::sigterm::cancel_and_die;
+use flockwork_client::signals::termination::Termination;
 use flockwork_io::tunnel::{Message, Tunnel};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::short_id;
 use serde_json::json;
 
-use super::ctrl_c::CtrlC;
-use super::report::report_end;
-use super::sigterm::cancel_and_die;
-use crate::client::Client;
-use crate::client::job_status::show_status;
-use crate::client::watcher::wait_once;
-use crate::compat::parallel::termination::Termination;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{add_bar, note};
 use crate::tunnels::remote_process::{Ending, Streams, connect, lost_connection};
 use crate::tunnels::terminal::own_terminal;
 

@@ -1,21 +1,11 @@
 //! Warns of values that are probably a mistake, but change no result. [`doubts`](super::doubts) refuses the others.
 
-use std::collections::BTreeSet;
 use std::sync::Once;
 
-use flockwork_model::resources::Memory;
+use flockwork_client::jobs::advice::{SERVICE_ADVICE, is_service_without_retries};
+use flockwork_client::output::render::{note, shortened, warn};
+use flockwork_client::settings::state::{StateFolder, enclosing_job};
 use flockwork_model::spec::Spec;
-use parking_lot::Mutex;
-
-use crate::output::render::{note, shortened};
-use crate::settings::state::{StateFolder, enclosing_job};
-
-pub(crate) const SERVICE_ADVICE: &str =
-    "one crash ends this service for good. To keep it running, submit it with --restart";
-
-pub(crate) fn is_service_without_retries(spec: &Spec) -> bool {
-    !spec.serve.is_empty() && spec.retries == 0 && !spec.restart && !spec.terminal
-}
 
 /// Warns of the values of a spec.
 pub(super) fn of_spec(spec: &Spec) {
@@ -46,24 +36,8 @@ fn of_thread_count(spec: &Spec) {
     });
 }
 
-/// Warns of a size in the settings of a node, which must start again with the options that it has remembered.
-pub(crate) fn of_memory(name: &str, memory: Memory) {
-    if (1..1 << 20).contains(&memory.bytes) {
-        warn(format!("{name} is {memory}, because a number without a unit counts bytes; write a size such as 512MiB"));
-    }
-}
-
 /// Each of a thousand specs may have such a line, so only the first gets its warning.
 pub(super) fn of_bash_redirection(text: String) {
     static WARNING: Once = Once::new();
     WARNING.call_once(|| warn(text));
-}
-
-/// Prints each warning once, because many specs can have the same value.
-pub(crate) fn warn(text: String) {
-    static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let warning = format!("warning: {text}");
-    if SHOWN.lock().insert(text) {
-        note(&warning);
-    }
 }

@@ -1,17 +1,17 @@
 //! `flockwork exec` runs a command inside a running job.
 
 use clap::Args;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::output::error::Outcome;
+use flockwork_client::session::Session;
 use serde_json::json;
 
 use super::remote_process::{Ending, Streams, connect};
 use super::terminal::own_terminal;
-use crate::job_names::Intent;
-use crate::output::error::Outcome;
-use crate::session::Session;
 
 /// `flockwork exec`.
 #[derive(Debug, Args)]
-pub(crate) struct ExecArgs {
+pub struct ExecArgs {
     /// Pass this command's standard input on
     #[arg(short, long)]
     interactive: bool,
@@ -26,7 +26,7 @@ pub(crate) struct ExecArgs {
     command: Vec<String>,
 }
 
-pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Outcome {
+pub async fn exec(session: &Session, args: &ExecArgs) -> Outcome {
     let target = json!({"command": args.command, "terminal": args.tty.then(own_terminal)});
     let client = session.client()?;
     let tunnel = client.tunnel(&session.find_one(&client, &args.job, Intent::Change).await?, &target).await?;

@@ -3,6 +3,13 @@
 use std::net::Ipv4Addr;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::jobs::facts::exit_code_for_shell;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::output::error::{Failure, Kind, Outcome, print_failure};
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
 use flockwork_io::socket_user::user_of_sender;
 use flockwork_model::id::ObjectId;
 use futures_util::StreamExt;
@@ -10,20 +17,12 @@ use futures_util::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::Client;
-use crate::client::watcher::wait_once;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind, Outcome, print_failure};
-use crate::output::job::exit_code_for_shell;
-use crate::output::render::note;
-use crate::session::Session;
-
 /// Further connections wait to be accepted. A job has no more tunnels than this.
 const MAX_CONNECTIONS: usize = 64;
 
 /// `flockwork port-forward`.
 #[derive(Debug, Args)]
-pub(crate) struct PortForwardArgs {
+pub struct PortForwardArgs {
     /// The job: its id or the first digits, ID.N for a task, or `last`
     #[arg(value_name = "ID")]
     job: String,
@@ -41,7 +40,7 @@ fn ports(text: &str) -> Result<(Option<u16>, u16), String> {
 }
 
 /// Prints the local address, and forwards connections until the job has ended.
-pub(crate) async fn port_forward(session: &Session, args: &PortForwardArgs) -> Outcome {
+pub async fn port_forward(session: &Session, args: &PortForwardArgs) -> Outcome {
     let (client, (local, port)) = (session.client()?.persistent(), args.ports);
     let job = client.job(&session.find_one(&client, &args.job, Intent::Read).await?).await?;
     client.check_tunnel(job.id, &json!({"port": port})).await?;

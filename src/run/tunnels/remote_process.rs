@@ -1,11 +1,11 @@
 //! Connects the standard streams of this program to the process at the far end of a tunnel.
 
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_io::tunnel::{Message, Tunnel, TunnelReceiver, TunnelSender};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::terminal::{EscapeKeys, RESTORE_SCREEN, RawMode, window_size};
-use crate::output::error::{Failure, Kind};
 
 /// The streams of a process in a job.
 #[derive(Debug, Clone, Copy)]

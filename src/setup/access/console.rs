@@ -15,6 +15,11 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note};
+use flockwork_client::session::Session;
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_io::http_connection::{self, HeaderLimits};
 use flockwork_io::private;
 use futures_util::stream::{self, FuturesUnordered};
@@ -24,12 +29,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
-
-use crate::client::Client;
-use crate::local::signals::Interrupts;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, note};
-use crate::session::Session;
 
 const HEADER_LIMITS: HeaderLimits = HeaderLimits { timeout: Duration::from_mins(1), max_bytes: 64 << 10 };
 /// The console sends only small JSON.
@@ -46,7 +45,7 @@ struct Proxy {
     secret: String,
 }
 
-pub(crate) async fn console(session: &Session) -> Outcome {
+pub async fn console(session: &Session) -> Outcome {
     let client = session.client()?;
     client.summary().raw().await?;
     let cannot_listen = |error: io::Error| Failure::new(Kind::Failed, format!("cannot listen on loopback: {error}"));

@@ -7,21 +7,21 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, printable};
+use flockwork_client::session::Session;
+use flockwork_client::settings::node::JOIN_VARIABLE;
+use flockwork_client::settings::text;
 use flockwork_io::keys::found_cluster;
 use flockwork_model::time::duration;
 use flockwork_views::RevokedView;
 
-use crate::cluster::nodes::{among, members};
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, note, printable};
-use crate::session::Session;
-
-/// The environment variable with the invite of a node.
-pub(crate) const JOIN_VARIABLE: &str = "FLOCKWORK_JOIN";
+use crate::cluster::nodes::among;
 
 /// `flockwork invite`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct InviteArgs {
+pub struct InviteArgs {
     /// How long the invite is valid [default: 24h]
     #[arg(long = "for", value_name = "TIME", value_parser = duration::parse)]
     valid_for: Option<Duration>,
@@ -32,12 +32,12 @@ pub(crate) struct InviteArgs {
 
 /// `flockwork revoke`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct RevokeArgs {
+pub struct RevokeArgs {
     /// ID or name of a node that is removed for ever. Without it, only the invites end
     node: Option<String>,
 }
 
-pub(crate) async fn invite(session: &Session, args: &InviteArgs) -> Outcome {
+pub async fn invite(session: &Session, args: &InviteArgs) -> Outcome {
     if let Some(addresses) = &args.new_cluster {
         let invite = found_cluster(addresses.clone()).to_string();
         if matches!(session.printer.form, OutputForm::Table | OutputForm::Wide) {
@@ -66,7 +66,7 @@ pub(crate) async fn invite(session: &Session, args: &InviteArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-pub(crate) async fn revoke(session: &Session, args: &RevokeArgs) -> Outcome {
+pub async fn revoke(session: &Session, args: &RevokeArgs) -> Outcome {
     let client = session.client()?;
     let Some(name) = &args.node else {
         client.end_invites().await?;
@@ -95,7 +95,7 @@ pub(crate) async fn revoke(session: &Session, args: &RevokeArgs) -> Outcome {
 
 /// Starts this program again if its arguments contain an invite, with the invite in its environment. Other users can
 /// read the arguments of every process. Returns only if there is no invite, or if the start fails.
-pub(crate) fn hide_from_arguments() -> Result<(), Failure> {
+pub fn hide_from_arguments() -> Result<(), Failure> {
     let mut arguments: Vec<String> = std::env::args().collect();
     let Some(at) = arguments.iter().position(|argument| argument == "--join" || argument.starts_with("--join=")) else {
         return Ok(());
@@ -107,7 +107,7 @@ pub(crate) fn hide_from_arguments() -> Result<(), Failure> {
         None => return Err(Failure::usage("--join needs an invite")),
     };
     if invite == "-" {
-        invite = crate::settings::text::read("-", crate::settings::text::SMALL)?.text()?;
+        invite = text::read("-", text::SMALL)?.text()?;
     }
     let program = std::env::current_exe();
     let program =

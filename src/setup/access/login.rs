@@ -9,6 +9,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::http::job_list::JOBS_PATH;
+use flockwork_client::http::known_nodes::is_loopback;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, printable};
+use flockwork_client::session::Session;
+use flockwork_client::settings::login::Login;
+use flockwork_client::settings::text;
 use flockwork_io::https::key_hash;
 use flockwork_io::routes::main_ip;
 use flockwork_model::invite::Token;
@@ -18,25 +27,22 @@ use flockwork_views::{TokenView, TokensView};
 use serde_json::json;
 
 use crate::add::{ssh, ssh_login};
-use crate::client::Client;
-use crate::client::job_list::JOBS_PATH;
-use crate::client::known_nodes::is_loopback;
-use crate::client::shared_ssh::SharedSsh;
-use crate::cluster::nodes::members;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::question;
-use crate::output::render::{OutputForm, note, printable};
-use crate::session::Session;
-use crate::settings::config::{Setting, Source};
-use crate::settings::login::{Login, TOKEN_VARIABLE};
-use crate::settings::ssh_hosts::SshHosts;
+use crate::stored_login::{announce, ask_to_replace, client_with, forget, revoke, store};
 
-/// How long a command waits for a node that revokes the token of this machine.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub const TOKEN_HELP: &str = "\
+Examples:
+  flockwork token create alice --role submit
+  flockwork token create grafana --role read --for 365days
+  flockwork token ls
+  flockwork token revoke alice              # also cancels her jobs
+
+Roles: `read` sees jobs, nodes and outputs, except the outputs of jobs with a secret. `submit` can also submit jobs, and change its own. `admin` can do everything. On the machine of a node, the OS user who started it needs no token.
+
+On nodes that run as root, jobs of a token with the role `submit` run as an OS user of their own, or as --os-user. On other nodes, all jobs run as the user of the node. Such a job can control the cluster, so `token create` then needs --role.";
 
 /// `flockwork login`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct LoginArgs {
+pub struct LoginArgs {
     /// The text that `flockwork token create` has printed [default: read from standard input]
     token: Option<String>,
     /// Get a token over SSH from a machine on which your user runs a node
@@ -44,12 +50,12 @@ pub(crate) struct LoginArgs {
     ssh: Option<String>,
 }
 
-pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
+pub async fn login(session: &Session, args: &LoginArgs) -> Outcome {
     let parse = |text: &str| text.parse::<Token>().map_err(|error| Failure::usage(format!("{error}")));
     let mut token = match (&args.ssh, &args.token) {
         (Some(host), _) => Box::pin(ssh_login::token_of(session, host)).await?,
         (None, Some(text)) if text != "-" => parse(text)?,
-        (None, _) => parse(&crate::settings::text::read("-", crate::settings::text::SMALL)?.text()?)?,
+        (None, _) => parse(&text::read("-", text::SMALL)?.text()?)?,
     };
     if token.addresses.is_empty() {
         token.addresses.clone_from(&session.addresses.value);
@@ -68,103 +74,19 @@ pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// Returns a client of the nodes that a token names, whatever login and addresses this machine has.
-pub(crate) fn client_with(token: &Token) -> Result<Client, Failure> {
-    Client::new(&token.addresses, Some(&Login { token: token.clone(), is_from_environment: true }))
-}
-
-/// Fails unless the user agrees to lose the login of another cluster, which may be their only token for it.
-pub(crate) async fn ask_to_replace(other: &Token) -> Result<(), Failure> {
-    let state = format!(
-        "this machine is logged in to another cluster, {} at {}",
-        other.cluster.short(),
-        other.addresses.join(", ")
-    );
-    if !question::can_ask() {
-        return Err(Failure::usage(state).with_hint("to give up that login, run `flockwork logout` first"));
-    }
-    note(&state);
-    // Ctrl-C must end the command while it waits for the answer.
-    match tokio::task::spawn_blocking(|| question::confirm("Replace that login?")).await {
-        Ok(Ok(true)) => Ok(()),
-        Ok(_) | Err(_) => Err(Failure::new(Kind::Failed, "your login is unchanged, and so are the hosts")),
-    }
-}
-
-/// Stores a login. `is_own` says that a new token was made for this machine, so that it ends with its login.
-pub(crate) async fn store(session: &Session, token: &Token, is_own: bool) -> Result<(), Failure> {
-    let failed = |error| Failure::internal(format!("cannot store the token: {error}"));
-    let is_new = session.state.login().is_none_or(|stored| stored.id() != token.id());
-    let replaced = session.state.own_login();
-    session.state.write_login(token).map_err(failed)?;
-    if is_new && is_own {
-        session.state.mark_login_as_own(token).map_err(failed)?;
-    }
-    if is_new && let Some(replaced) = replaced {
-        revoke(&replaced).await;
-    }
-    Ok(())
-}
-
-/// Ends a token that was made for this machine. A failure stops no command, because the cluster may be gone.
-async fn revoke(token: &Token) {
-    let request = async { client_with(token)?.revoke_own_token().await };
-    let reason = match tokio::time::timeout(REVOKE_TIMEOUT, request).await {
-        Ok(Ok(_)) => return note(&format!("revoked the token of this machine for cluster {}", token.cluster.short())),
-        Ok(Err(failure)) => failure.message,
-        Err(_) => "no node has answered".to_owned(),
-    };
-    note(&format!("the token of this machine for cluster {} was not revoked: {reason}", token.cluster.short()));
-    note("on a node of that cluster, `flockwork token revoke NAME` ends all tokens with its name");
-}
-
-/// Tells the user of a new login, and of the settings that override it.
-pub(crate) fn announce(session: &Session, token: &Token) {
-    note(&format!(
-        "logged in to cluster {}; all commands now use {}",
-        token.cluster.short(),
-        token.addresses.join(", ")
-    ));
-    if std::env::var_os(TOKEN_VARIABLE).is_some() {
-        note(&format!("{TOKEN_VARIABLE} is set, and has precedence"));
-    }
-    let Setting { value, source } = &session.addresses;
-    if matches!(source, Source::Environment | Source::File) && *value != token.addresses {
-        let setting = if *source == Source::File { "`addr` in the settings file" } else { "FLOCKWORK_ADDR" };
-        note(&format!("{setting} names {}, and has precedence", value.join(", ")));
-    }
-}
-
 /// A token that the user has passed to `login` stays valid, because other machines may use it too.
-pub(crate) async fn logout(session: &Session) -> Outcome {
+pub async fn logout(session: &Session) -> Outcome {
     if let Some(token) = session.state.own_login() {
         revoke(&token).await;
     }
     forget(session).await
 }
 
-/// Removes the login from this machine.
-pub(crate) async fn forget(session: &Session) -> Outcome {
-    if let Some(token) = session.state.login() {
-        for (_, host) in SshHosts::read(token.cluster).hosts {
-            if let Ok(shared) = SharedSsh::to(&host) {
-                shared.close().await;
-            }
-        }
-        // A login with a token alone has no hosts.
-        let _ = SshHosts::remove(token.cluster);
-    }
-    let removed = session.state.remove_login();
-    removed.map_err(|error| Failure::internal(format!("cannot remove the token: {error}")))?;
-    note("logged out");
-    Ok(exit::SUCCESS)
-}
-
 /// `flockwork token`.
 #[derive(Debug, Clone, Subcommand)]
-pub(crate) enum TokenCommand {
+pub enum TokenCommand {
     /// Let a person or program use the cluster from another machine
-    #[command(after_help = crate::help::TOKEN)]
+    #[command(after_help = TOKEN_HELP)]
     Create {
         /// Name of the person or program
         name: String,
@@ -179,10 +101,10 @@ pub(crate) enum TokenCommand {
         os_user: Option<String>,
     },
     /// List the tokens that are not revoked
-    #[command(visible_alias = "list", after_help = crate::help::TOKEN)]
+    #[command(visible_alias = "list", after_help = TOKEN_HELP)]
     Ls,
     /// Make a token invalid on all nodes, and cancel its jobs
-    #[command(after_help = crate::help::TOKEN)]
+    #[command(after_help = TOKEN_HELP)]
     Revoke {
         /// Name of the token
         name: String,
@@ -192,7 +114,7 @@ pub(crate) enum TokenCommand {
     },
 }
 
-pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome {
+pub async fn token(session: &Session, command: &TokenCommand) -> Outcome {
     let (client, printer) = (session.client()?, session.printer);
     match command {
         TokenCommand::Create { name, role, valid_for, os_user } => {
@@ -266,7 +188,7 @@ fn explain_loopback(addresses: &str) {
     note(&format!("  or, for yourself, log in through SSH on the other machine: flockwork login --ssh {host}"));
 }
 
-pub(crate) async fn curl_config(session: &Session) -> Outcome {
+pub async fn curl_config(session: &Session) -> Outcome {
     let Some(login) = &session.login else {
         return Err(Failure::usage("there is no token for curl").with_hint(format!(
             "an administrator makes one with `flockwork token create NAME`; \
@@ -319,7 +241,7 @@ async fn certificates(session: &Session, login: &Login) -> Result<Vec<Vec<u8>>, 
 
 /// Prints how a client in another language reaches the same nodes as this command line: their addresses, or else one address
 /// with the Unix socket that leads there through SSH.
-pub(crate) async fn client_config(session: &Session) -> Outcome {
+pub async fn client_config(session: &Session) -> Outcome {
     let client = session.client()?;
     if client.knows_ssh_hosts() {
         client.nodes().await?;

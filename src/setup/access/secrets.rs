@@ -3,33 +3,42 @@
 use std::io::IsTerminal;
 
 use clap::Subcommand;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, printable};
+use flockwork_client::session::Session;
+use flockwork_client::settings::text;
 use flockwork_views::{SecretView, SecretsView};
 
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, note, printable};
-use crate::session::Session;
+pub const SECRET_HELP: &str = "\
+Examples:
+  flockwork secret set DB_PASSWORD < password.txt
+  flockwork run --secret DB_PASSWORD -- ./migrate
+  flockwork secret ls
+  flockwork secret rm DB_PASSWORD
+
+In a terminal, `set` asks for the value and does not show it. All nodes store the secrets, encrypted. No command prints a value, but everyone who may submit jobs can print it in a job. Running jobs keep the old value.";
 
 /// `flockwork secret`.
 #[derive(Debug, Clone, Subcommand)]
-pub(crate) enum SecretCommand {
+pub enum SecretCommand {
     /// Set a secret to the text on standard input, without the line end after it
-    #[command(after_help = crate::help::SECRET)]
+    #[command(after_help = SECRET_HELP)]
     Set {
         /// Name of the secret, and of the environment variable that jobs get
         name: String,
     },
     /// List the names of all secrets
-    #[command(visible_alias = "list", after_help = crate::help::SECRET)]
+    #[command(visible_alias = "list", after_help = SECRET_HELP)]
     Ls,
     /// Remove a secret
-    #[command(visible_alias = "remove", after_help = crate::help::SECRET)]
+    #[command(visible_alias = "remove", after_help = SECRET_HELP)]
     Rm {
         /// Name of the secret
         name: String,
     },
 }
 
-pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Outcome {
+pub async fn secret(session: &Session, command: &SecretCommand) -> Outcome {
     let (client, printer) = (session.client()?, session.printer);
     match command {
         SecretCommand::Set { name } => {
@@ -64,7 +73,7 @@ fn read_value(name: &str) -> Result<String, Failure> {
         terminal.write_str(&format!("value of {}: ", printable(name))).map_err(unreadable)?;
         return terminal.read_secure_line().map_err(unreadable);
     }
-    let mut value = crate::settings::text::read("-", crate::settings::text::SMALL)?.exact_text()?;
+    let mut value = text::read("-", text::SMALL)?.exact_text()?;
     if let Some(line) = value.strip_suffix('\n') {
         value.truncate(line.strip_suffix('\r').unwrap_or(line).len());
     }

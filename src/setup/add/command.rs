@@ -8,6 +8,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, note, printable, quoted};
+use flockwork_client::session::Session;
 use flockwork_model::request::ErrorCause;
 use flockwork_views::{ClusterSettingsView, InviteView, NodeView};
 use futures_util::future::join_all;
@@ -21,12 +26,6 @@ use super::messages::{InstallRequest, Request, RunningNode, ServiceKind};
 use super::program::HostFacts;
 use super::ssh::{self, Connection, Prompts};
 use super::{new_cluster, node_options, program_files, ssh_login, until_ctrl_c};
-use crate::client::Client;
-use crate::cluster::nodes::members;
-use crate::local::node_process::quoted;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, note, printable};
-use crate::session::Session;
 
 /// How many connections are open at once. Each takes a process and three file descriptors.
 const MAX_CONNECTIONS: usize = 64;
@@ -46,7 +45,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `flockwork add`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct AddArgs {
+pub struct AddArgs {
     /// Machines as `ssh` names them; an alias of ~/.ssh/config works too
     #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::listed_destination)]
     pub(super) hosts: Vec<String>,
@@ -87,7 +86,7 @@ impl AddArgs {
     }
 }
 
-pub(crate) async fn add(session: &Session, args: &AddArgs) -> Outcome {
+pub async fn add(session: &Session, args: &AddArgs) -> Outcome {
     let args = AddArgs { hosts: ssh::without_blanks(&args.hosts)?, ..args.clone() };
     until_ctrl_c(add_all(session, &args), "nodes that have started stay; repeat the command to finish").await
 }

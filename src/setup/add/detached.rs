@@ -8,14 +8,14 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::{private, procfs};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
 use super::tools::run_with_input;
-use crate::local::signals::Interrupts;
-use crate::output::error::{Failure, Kind, Outcome, exit};
 
 const RESTART_DELAY: Duration = Duration::from_secs(2);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,10 +6,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
 use flockwork_io::{binary, private};
 
 use super::service_files::{ServiceFiles, cannot_write};
-use crate::output::error::Failure;
 
 /// The outermost directory that the script in [`ssh`](super::ssh) has created for its copy of the program.
 const NEW_DIR_VARIABLE: &str = "FLOCKWORK_NEW_DIR";

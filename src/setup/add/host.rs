@@ -2,6 +2,10 @@
 
 use std::io::IsTerminal;
 
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::{add_bar, note};
+use flockwork_client::session::Session;
+use flockwork_client::settings::os_user;
 use flockwork_model::invite::Token;
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -11,10 +15,6 @@ use super::messages::{InstallAnswer, InstallRequest, Installation, Request, Runn
 use super::program::{HostFacts, Program};
 use super::program_files;
 use super::ssh::Connection;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::{add_bar, note};
-use crate::session::Session;
-use crate::settings::os_user;
 
 /// A host whose installer waits for requests.
 pub(super) struct Host {

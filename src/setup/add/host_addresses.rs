@@ -7,13 +7,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::settings::config::Source;
 use flockwork_io::routes::{has_address, main_ip, own_ip_towards};
 use serde_json::Value;
 
 use super::launcher::parse_invite;
 use super::service_files::ServiceSettings;
-use crate::output::error::{Failure, Kind};
-use crate::settings::config::Source;
 
 /// Returns the address at which this SSH connection has arrived, if other machines can use it.
 pub(super) fn ssh_ip() -> Option<IpAddr> {

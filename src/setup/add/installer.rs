@@ -13,10 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use super::login_shell;
-use crate::output::render::note;
-use flockwork_io::binary;
-use flockwork_io::private;
+use super::{detached, host_addresses, login_shell, membership, node_options, own_node, tools, uninstaller};
+use flockwork_client::output::error::{Failure, Kind, exit};
+use flockwork_client::output::render::{note, now};
+use flockwork_client::session::Session;
+use flockwork_io::{binary, private};
 use serde_json::Value;
 
 use super::footprint::Footprint;
@@ -25,12 +26,8 @@ use super::messages::{InstallAnswer, InstallRequest, MARKER, Request, RunningNod
 use super::node_options::MergedOptions;
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
 use super::systemd::{self, Systemd};
-use super::{detached, host_addresses, membership, node_options, own_node, tools, uninstaller};
 use crate::local::node_process::Announcement;
 use crate::node::remembered;
-use crate::output::error::{Failure, Kind, exit};
-use crate::output::render::now;
-use crate::session::Session;
 
 /// How long a node may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_mins(2);

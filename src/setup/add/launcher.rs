@@ -4,17 +4,15 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::settings::node::JOIN_VARIABLE;
 use flockwork_io::private;
 use flockwork_model::invite::Invite;
 
 use super::node_options;
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
-use crate::access::invites::JOIN_VARIABLE;
 use crate::node::addresses::has_route;
-use crate::output::error::{Failure, Kind};
-
-/// Tells a node that its options come from the settings of a service.
-pub(crate) const SERVICE_VARIABLE: &str = "FLOCKWORK_SERVICE";
+use crate::node::start_hints::SERVICE_VARIABLE;
 
 const NODE_WORDS: [&str; 3] = ["node", "--output", "json"];
 

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use flockwork_client::output::error::Failure;
 use flockwork_io::credentials::{Credentials, CredentialsError};
 use flockwork_io::keys::found_cluster;
 use flockwork_io::store::LastAddresses;
@@ -10,7 +11,6 @@ use flockwork_model::id::NodeId;
 use super::launcher::parse_invite;
 use super::messages::Membership;
 use super::service_files::ServiceSettings;
-use crate::output::error::Failure;
 
 /// Returns the cluster of the service, or else that of a node that has run in `data_dir`.
 pub(super) fn read(service: Option<&ServiceSettings>, data_dir: &Path) -> Result<Membership, Failure> {

@@ -11,45 +11,46 @@
 //! - A repeated command ends no job. It restarts a running node only if that has lost its cluster, and then keeps its jobs.
 //! - A host counts as added only when the cluster sees its node alive.
 
-pub(super) mod command;
+pub mod command;
 mod detached;
 mod footprint;
 mod host;
 mod host_addresses;
-pub(super) mod installer;
-pub(super) mod launcher;
+pub mod installer;
+pub mod launcher;
 mod login_shell;
 mod membership;
 mod messages;
 mod new_cluster;
 mod node_options;
-pub(super) mod own_machine;
+pub mod own_machine;
 mod own_node;
-pub(super) mod program;
+pub(crate) mod program;
 mod program_files;
 mod reload;
 mod repeat;
 mod service_files;
-pub(super) mod ssh;
-pub(super) mod ssh_login;
+pub(crate) mod ssh;
+pub(crate) mod ssh_login;
 mod systemd;
 mod tools;
-pub(super) mod uninstall;
+pub mod uninstall;
 mod uninstaller;
 
 use clap::Subcommand;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::note;
+use flockwork_client::runtime::block_on;
+use flockwork_client::session::Session;
+use flockwork_client::settings::node::NodeFlags;
 use futures_util::FutureExt;
 
 use self::service_files::ServiceFiles;
 use super::node::options::NodePlan;
-use super::node::settings::NodeFlags;
-use super::output::error::{Failure, Outcome, exit};
-use super::output::render::note;
-use super::session::Session;
 
 /// The commands that run on a host of `flockwork add`. Services on such hosts contain these names, so they must stay.
 #[derive(Debug, Clone, Subcommand)]
-pub(crate) enum AddedNodeCommand {
+pub enum AddedNodeCommand {
     /// Answer the requests on standard input, and start the node as a service
     Install,
     /// Become the node, with the stored settings
@@ -64,7 +65,7 @@ pub(crate) enum AddedNodeCommand {
     },
 }
 
-pub(crate) fn added_node(
+pub fn added_node(
     command: AddedNodeCommand,
     session: impl Fn() -> Result<Session, Failure>,
     plan: impl FnOnce(&NodeFlags) -> Result<NodePlan, Failure>,
@@ -74,12 +75,12 @@ pub(crate) fn added_node(
         AddedNodeCommand::Run => Err(launcher::become_node(&ServiceFiles::of_user()?)),
         AddedNodeCommand::Reload(flags) => {
             let reload = reload::reload(session()?, || plan(&flags)).boxed_local();
-            super::block_on(tokio::runtime::Builder::new_current_thread(), reload)
+            block_on(tokio::runtime::Builder::new_current_thread(), reload)
         }
         AddedNodeCommand::Supervise { first_start } => {
             let files = ServiceFiles::of_user()?;
             let supervisor = detached::supervise(&files, first_start).boxed_local();
-            super::block_on(tokio::runtime::Builder::new_current_thread(), supervisor)
+            block_on(tokio::runtime::Builder::new_current_thread(), supervisor)
         }
     }
 }

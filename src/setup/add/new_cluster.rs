@@ -6,6 +6,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use flockwork_client::http::known_nodes::MAX_ADDRESSES;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
+use flockwork_client::settings::state::FoundedCluster;
 use flockwork_io::keys::found_cluster;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
@@ -17,12 +22,7 @@ use super::messages::{InstallRequest, Membership, RunningNode, Survey};
 use super::program::Program;
 use super::repeat::{self, NamedHosts};
 use super::ssh_login::{reach, remember_host};
-use crate::access::login::{self, client_with};
-use crate::client::known_nodes::MAX_ADDRESSES;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::session::Session;
-use crate::settings::state::FoundedCluster;
+use crate::stored_login::{announce, ask_to_replace, client_with, store};
 
 /// A host that has answered, and has no result yet.
 struct Candidate {
@@ -54,7 +54,7 @@ pub(super) async fn found(
     let continued = repeat::continued_cluster(&session.state.founded_clusters(), &hosts);
     refuse_other_clusters(&mut candidates, continued, report)?;
     if let Some(other) = session.state.login().filter(|token| Some(token.cluster) != continued) {
-        login::ask_to_replace(&other).await?;
+        ask_to_replace(&other).await?;
     }
     let founding =
         Founding { session, args, ssh_ips: candidates.iter().filter_map(|found| found.survey.ssh_ip).collect() };
@@ -67,10 +67,10 @@ pub(super) async fn found(
     };
     let mut token = founding.get_token(id, &mut candidates, report).boxed_local().await?;
     let cluster = Cluster::inspect(client_with(&token)?.persistent()).await?;
-    login::store(session, &token, true).await?;
+    store(session, &token, true).await?;
     token.addresses = founding.add_all(candidates, &cluster, &token, report).boxed_local().await?;
-    login::store(session, &token, true).await?;
-    login::announce(session, &token);
+    store(session, &token, true).await?;
+    announce(session, &token);
     note("`flockwork console` shows the cluster in your browser");
     Ok(())
 }

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use clap::ArgAction;
+use flockwork_client::output::error::{Failure, value_error_text};
 
 use crate::node::remembered::{NEVER_STORED, OptionChange, Options, flags_command, shell_text};
-use crate::output::error::Failure;
 
 /// The options that stay in a service, beside those that every node remembers. The settings file can have its addresses,
 /// and without the others its cluster would refuse the node.
@@ -26,7 +26,7 @@ pub(super) fn check(options: &[String], hosts: usize) -> Result<(), Failure> {
     }
     let parser = flags_command().disable_help_flag(true);
     parser.try_get_matches_from(options).map(drop).map_err(|error| {
-        let text = crate::value_error_text(&error);
+        let text = value_error_text(&error);
         let text = console::strip_ansi_codes(&text);
         let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         Failure::usage(format!("after `--`: {reason}"))

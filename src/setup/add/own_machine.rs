@@ -3,20 +3,20 @@
 use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
+use flockwork_client::output::error::{Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note};
+use flockwork_client::session::Session;
+use flockwork_client::settings::config::Source;
 
 use super::command::{print_result, result_json};
 use super::installer;
 use super::messages::InstallRequest;
 use super::service_files::ServiceFiles;
 use crate::node::options::NodePlan;
-use crate::output::error::{Outcome, exit};
-use crate::output::render::{OutputForm, note};
-use crate::session::Session;
-use crate::settings::config::Source;
 
 const HOST: &str = "this machine";
 
-pub(crate) fn install(session: &Session, plan: &NodePlan, matches: &ArgMatches) -> Outcome {
+pub fn install(session: &Session, plan: &NodePlan, matches: &ArgMatches) -> Outcome {
     let (data_dir, insecure) = (&plan.settings.data_dir, &plan.settings.insecure);
     let config = matches.get_one::<PathBuf>("config");
     let names_dir = data_dir.source != Source::Default && (data_dir.source != Source::File || config.is_some());
@@ -54,7 +54,7 @@ pub(crate) fn install(session: &Session, plan: &NodePlan, matches: &ArgMatches) 
     Ok(exit::SUCCESS)
 }
 
-pub(crate) fn uninstall(session: &Session) -> Outcome {
+pub fn uninstall(session: &Session) -> Outcome {
     installer::remove_service()?;
     if session.printer.is_for_people() {
         session.printer.message("the node has stopped, and will not start again; its data directory stays")?;

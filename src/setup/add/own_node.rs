@@ -2,15 +2,15 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::session::Session;
 use flockwork_io::routes::has_address;
 use flockwork_model::roster::Role;
 
 use super::installer::is_service_running;
 use super::service_files::ServiceFiles;
-use crate::client::Client;
 use crate::cluster::restart::restart_answering_node;
-use crate::output::error::{Failure, Kind};
-use crate::session::Session;
 
 /// Asks the node of the service, or else the one that `flockwork token create` would ask here.
 pub(super) fn admin_token(name: &str, session: &dyn Fn() -> Result<Session, Failure>) -> Result<String, Failure> {

@@ -5,8 +5,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use aws_lc_rs::digest::{SHA256, digest};
-
-use crate::output::error::{Failure, Kind};
+use flockwork_client::output::error::{Failure, Kind};
 
 /// The values of `e_machine` in the header of a 64-bit ELF file, with the names that `uname -m` prints.
 const ARCHITECTURES: [(u16, &str); 6] =
@@ -22,21 +21,6 @@ pub(super) const ELF_MAGIC: &[u8] = b"\x7fELF";
 
 /// Linkers put the names of dynamic symbols and of their versions at the beginning of a file, within this size.
 const SYMBOL_AREA_BYTES: usize = 1 << 20;
-
-/// A build with all debug information is smaller.
-pub(super) const MAX_BINARY_BYTES: u64 = 2 << 30;
-
-/// Refuses a device or a data set in place of a binary, before its first byte is read.
-pub(crate) fn check_size(binary: &Path) -> Result<(), String> {
-    let found = binary.metadata().map_err(|error| error.to_string())?;
-    if !found.is_file() {
-        return Err("this is no file".to_owned());
-    }
-    if found.len() > MAX_BINARY_BYTES {
-        return Err(format!("it has {} bytes, and a binary may have {} GiB", found.len(), MAX_BINARY_BYTES >> 30));
-    }
-    Ok(())
-}
 
 /// A program file for Linux.
 pub(super) struct Program {

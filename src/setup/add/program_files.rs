@@ -8,10 +8,12 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
+
 use super::installer::version_numbers;
-use super::program::{ELF_MAGIC, MAX_BINARY_BYTES, Program, check_size};
-use crate::output::error::Failure;
-use crate::output::render::note;
+use super::program::{ELF_MAGIC, Program};
+use crate::cluster::restart::{MAX_BINARY_BYTES, check_size};
 
 const BINARY_IN_ARCHIVE: &str = "bin/flockwork";
 

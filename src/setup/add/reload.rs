@@ -4,12 +4,13 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use flockwork_client::output::error::{Failure, Outcome};
+use flockwork_client::session::Session;
+use flockwork_client::settings::config::{Setting, Source};
+
 use super::service_files::ServiceFiles;
 use crate::cluster::restart;
 use crate::node::options::NodePlan;
-use crate::output::error::{Failure, Outcome};
-use crate::session::Session;
-use crate::settings::config::{Setting, Source};
 
 /// `plan` reads the settings, from which the unit of a package takes its address.
 pub(super) async fn reload(session: Session, plan: impl FnOnce() -> Result<NodePlan, Failure>) -> Outcome {

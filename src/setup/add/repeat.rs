@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use flockwork_client::settings::state::FoundedCluster;
 use flockwork_model::id::KeyId;
 
 use super::messages::Membership;
-use crate::settings::state::FoundedCluster;
 
 /// The hosts of a command, by name. A host that has not answered has `None`.
 pub(super) type NamedHosts<'a> = BTreeMap<&'a str, Option<Membership>>;

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::settings::shared_home;
 use flockwork_io::private::{self, Access};
 use serde::{Deserialize, Serialize};
 
 use crate::local::node_process::Announcement;
-use crate::output::error::{Failure, Kind};
-use crate::settings::shared_home;
 
 /// The program of root. The script in [`ssh`](super::ssh) has both paths, too.
 pub(super) const SYSTEM_PROGRAM: &str = "/usr/local/bin/flockwork";

@@ -8,6 +8,10 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flockwork_client::http::shared_ssh::{SharedSsh, has_terminal};
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
+use flockwork_client::settings::ssh_hosts::SshHost;
 use flockwork_model::features::{explain_too_old, is_too_old};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
@@ -18,10 +22,6 @@ use tokio::time::timeout;
 
 use super::messages::{InstallAnswer, MARKER, Request};
 use super::program::{HostFacts, Program};
-use crate::client::shared_ssh::{SharedSsh, has_terminal};
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::settings::ssh_hosts::SshHost;
 
 /// The script for `sh` on the host. The login shell reads it first, and may be fish or csh. So it is sent as one line in
 /// single quotes, and has no single quote, backslash or exclamation mark.

@@ -3,6 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::http::known_nodes::{MAX_ADDRESSES, is_loopback};
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::session::Session;
+use flockwork_client::settings::ssh_hosts::{SshHost, SshHosts, Way};
 use flockwork_model::invite::Token;
 use tokio::time::Instant;
 
@@ -10,12 +15,7 @@ use super::command::{Destination, POLL_INTERVAL};
 use super::host::Host;
 use super::messages::RunningNode;
 use super::ssh;
-use crate::access::login::client_with;
-use crate::client::Client;
-use crate::client::known_nodes::{MAX_ADDRESSES, is_loopback};
-use crate::output::error::{Failure, Kind};
-use crate::session::Session;
-use crate::settings::ssh_hosts::{SshHost, SshHosts, Way};
+use crate::stored_login::client_with;
 
 /// How long a node that is alive may take to learn the token.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,12 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use flockwork_io::private;
-use flockwork_io::procfs;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_io::{private, procfs};
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
 use super::tools::{run, run_command};
-use crate::output::error::{Failure, Kind};
 
 const UNIT_NAME: &str = "flockwork.service";
 
@@ -235,8 +234,9 @@ mod tests {
     fn units_stop_before_docker_and_network_file_systems() {
         let follows =
             |text: &str, other: &str| text.lines().any(|line| line.starts_with("After=") && line.contains(other));
-        for text in [unit(true).as_str(), include_str!("../../../packaging/flockwork.service")] {
-            assert!(follows(text, "docker.service") && follows(text, "remote-fs.target"), "{text}");
+        let packaged = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/flockwork.service");
+        for text in [unit(true), std::fs::read_to_string(packaged).unwrap()] {
+            assert!(follows(&text, "docker.service") && follows(&text, "remote-fs.target"), "{text}");
         }
         assert!(follows(&unit(false), "docker.service"));
     }

@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_io::store::LastAddresses;
 use flockwork_io::{binary, machine, private, procfs, removal};
 use serde::{Deserialize, Serialize};
@@ -18,7 +19,6 @@ use super::footprint::Footprint;
 use super::messages::{FileIdentity, Installation, Release};
 use super::service_files::{ServiceFiles, cannot_write};
 use super::{detached, installer, systemd};
-use crate::output::error::{Failure, Kind};
 
 /// The facts that a later command needs about a node whose settings are gone.
 #[derive(Debug, Serialize, Deserialize)]

@@ -10,18 +10,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, printable};
+use flockwork_client::session::Session;
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_model::id::NodeId;
 use flockwork_model::time::duration;
 use flockwork_views::{AutoscaleView, NodeView};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::nodes::{client_for_drain, members};
-use crate::client::Client;
-use crate::local::signals::Interrupts;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, note, printable};
-use crate::session::Session;
+use super::nodes::client_for_drain;
 
 /// How often the nodes are asked.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +40,7 @@ const REPEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// `flockwork autoscale`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct AutoscaleArgs {
+pub struct AutoscaleArgs {
     /// Program that sets the number of machines. It is called with the number, and with the name of a node that it must
     /// stop
     #[arg(long, value_name = "PROGRAM", requires = "max")]
@@ -146,7 +147,7 @@ impl LastError {
     }
 }
 
-pub(crate) async fn autoscale(session: &Session, args: &AutoscaleArgs) -> Outcome {
+pub async fn autoscale(session: &Session, args: &AutoscaleArgs) -> Outcome {
     let (Some(program), Some(max)) = (&args.hook, args.max) else { return show(session, args).await };
     let rule = ScalingRule::new(args.min.unwrap_or(1), max)?;
     let mut provider = HookProvider {

@@ -10,20 +10,21 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, printable};
+use flockwork_client::session::Session;
 use flockwork_model::id::NodeId;
 use flockwork_views::NodeView;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::{Value, json};
 
-use super::nodes::{among, members};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, note, printable};
-use crate::session::Session;
+use super::nodes::among;
 
 /// `flockwork cut`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct CutArgs {
+pub struct CutArgs {
     /// IDs or names of the nodes on one side; all other nodes are on the other side
     #[arg(value_name = "NODE", required = true)]
     nodes: Vec<String>,
@@ -31,9 +32,9 @@ pub(crate) struct CutArgs {
 
 /// `flockwork heal`.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct HealArgs {}
+pub struct HealArgs {}
 
-pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
+pub async fn cut(session: &Session, args: &CutArgs) -> Outcome {
     let targets = fault_targets(session, |node| node.state == "down").await?;
     let nodes: Vec<NodeView> = targets.iter().map(|target| target.node.clone()).collect();
     let named: BTreeSet<NodeId> =
@@ -68,7 +69,7 @@ pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-pub(crate) async fn heal(session: &Session, _: HealArgs) -> Outcome {
+pub async fn heal(session: &Session, _: HealArgs) -> Outcome {
     let targets = fault_targets(session, |_| true).await?;
     // A node that dies now must not keep the others from healing, so all requests run to their end.
     for healed in join_all(targets.iter().map(|target| target.drop_messages_of(&[]))).await {

@@ -3,19 +3,18 @@
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::output::error::{Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, joined, now, printable, shortened, span};
+use flockwork_client::session::Session;
 use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
 use flockwork_views::{MergedJobView, MergesView, PairView, QueueExcessView, RunView};
 
-use crate::output::error::{Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, joined, now, printable, shortened, span};
-use crate::session::Session;
-
 /// `flockwork merges`.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct MergesArgs {}
+pub struct MergesArgs {}
 
-pub(crate) async fn merges(session: &Session, _: MergesArgs) -> Outcome {
+pub async fn merges(session: &Session, _: MergesArgs) -> Outcome {
     let answer = session.client()?.merges().raw().await?;
     let report = answer.read()?;
     let printer = session.printer;

@@ -11,21 +11,22 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::lists::{Entry, List, state_hash, watch};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened};
+use flockwork_client::session::Session;
 use flockwork_model::member::Status;
 use flockwork_model::time::duration;
 use flockwork_views::{DrainView, GpuView, NodeView, NodesView};
 use serde_json::Value;
 
 pub(crate) use self::impact::unstored_files;
-use crate::client::Client;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::list::{Entry, List, state_hash, watch};
-use crate::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened};
-use crate::session::Session;
 
 /// `flockwork nodes`.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct NodesArgs {
+pub struct NodesArgs {
     /// Print the list again after each change, until Ctrl-C
     #[arg(short, long)]
     watch: bool,
@@ -33,7 +34,7 @@ pub(crate) struct NodesArgs {
 
 /// The arguments of commands about one node.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct NodeNameArgs {
+pub struct NodeNameArgs {
     /// ID or name of the node
     #[arg(value_name = "NODE")]
     node: String,
@@ -41,7 +42,7 @@ pub(crate) struct NodeNameArgs {
 
 /// `flockwork forget`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ForgetArgs {
+pub struct ForgetArgs {
     /// IDs or names of the nodes
     #[arg(value_name = "NODE", required = true)]
     nodes: Vec<String>,
@@ -49,7 +50,7 @@ pub(crate) struct ForgetArgs {
 
 /// `flockwork drain`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct DrainArgs {
+pub struct DrainArgs {
     /// ID or name of the node
     #[arg(value_name = "NODE", required_unless_present = "itself")]
     node: Option<String>,
@@ -103,12 +104,7 @@ async fn list(client: &Client) -> Result<(Vec<(NodeView, Value)>, Vec<String>), 
     Ok((nodes.into_iter().zip(answer.into_items("nodes")).collect(), warnings))
 }
 
-/// Returns all members as one node sees them.
-pub(crate) async fn members(client: &Client) -> Result<Vec<NodeView>, Failure> {
-    Ok(client.nodes().await?.nodes)
-}
-
-pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
+pub async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
     let client = session.client()?;
     let form = session.printer.form;
     if args.watch {
@@ -187,7 +183,7 @@ fn table(printer: Printer, nodes: Vec<(NodeView, Value)>) -> List {
 }
 
 /// Prints the version of this program, and that of each node.
-pub(crate) async fn version(session: &Session) -> Outcome {
+pub async fn version(session: &Session) -> Outcome {
     let printer = session.printer;
     let own = env!("CARGO_PKG_VERSION");
     let nodes = match session.client() {
@@ -227,7 +223,7 @@ fn drain_summary(progress: &DrainView) -> String {
 }
 
 /// Starts to drain a node, and waits until the node reports that it has drained.
-pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
+pub async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
     let (node, itself) = match &args.node {
         Some(name) => find(session, name).await?,
         None => find_local(session).await?,
@@ -291,7 +287,7 @@ pub(crate) fn can_take_data(node: &NodeView) -> bool {
     node.is_live() && !node.part_time && node.status != Status::Draining
 }
 
-pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
+pub async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
     let (node, itself) = find(session, &args.node).await?;
     let answer = itself.undrain(node.id).await?;
     match session.printer.form {
@@ -306,7 +302,7 @@ pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
 }
 
 /// Shows what would happen if the node stopped now.
-pub(crate) async fn impact(session: &Session, args: &NodeNameArgs) -> Outcome {
+pub async fn impact(session: &Session, args: &NodeNameArgs) -> Outcome {
     let client = session.client()?;
     let node = named(&client, &args.node).await?;
     let impact = client.impact(node.id).raw().await?;
@@ -319,7 +315,7 @@ pub(crate) async fn impact(session: &Session, args: &NodeNameArgs) -> Outcome {
 }
 
 /// Removes members that are down and will not return.
-pub(crate) async fn forget(session: &Session, args: &ForgetArgs) -> Outcome {
+pub async fn forget(session: &Session, args: &ForgetArgs) -> Outcome {
     let client = session.client()?;
     let members = members(&client).await?;
     let mut nodes = Vec::new();

@@ -6,6 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::http::old_node::too_old;
+use flockwork_client::output::bars::{progress_bar, with_spinner};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use flockwork_client::output::render::{OutputForm, add_bar, note, printable, shortened};
+use flockwork_client::session::Session;
 use flockwork_io::binary;
 use flockwork_model::attempt::Phase;
 use flockwork_model::job::JobState;
@@ -16,15 +23,10 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::nodes::{among, members};
-use crate::add::program::check_size;
-use crate::client::Client;
-use crate::client::old_node::too_old;
-use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::render::{OutputForm, add_bar, note, printable, shortened};
-use crate::session::Session;
-use crate::submit::input_files::progress_bar;
+use super::nodes::among;
+
+/// A build with all debug information is smaller.
+pub(crate) const MAX_BINARY_BYTES: u64 = 2 << 30;
 
 /// The shortest and the longest pause between two orders.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -39,7 +41,7 @@ const MAX_PARALLEL_CHECKS: usize = 4;
 
 /// `flockwork restart`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct RestartArgs {
+pub struct RestartArgs {
     /// IDs or names of the nodes
     #[arg(value_name = "NODE", required_unless_present = "all")]
     nodes: Vec<String>,
@@ -53,7 +55,7 @@ pub(crate) struct RestartArgs {
 
 /// `flockwork upgrade`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct UpgradeArgs {
+pub struct UpgradeArgs {
     /// IDs or names of the nodes [default: all]
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
@@ -65,11 +67,11 @@ pub(crate) struct UpgradeArgs {
     now: bool,
 }
 
-pub(crate) async fn restart(session: &Session, args: &RestartArgs) -> Outcome {
+pub async fn restart(session: &Session, args: &RestartArgs) -> Outcome {
     until_ctrl_c(run(session, &args.nodes, args.now, None)).await
 }
 
-pub(crate) async fn upgrade(session: &Session, args: &UpgradeArgs) -> Outcome {
+pub async fn upgrade(session: &Session, args: &UpgradeArgs) -> Outcome {
     let path = args.binary.as_deref().unwrap_or(Path::new(binary::RUNNING));
     let wrong = |why: String| Failure::usage(format!("--binary {}: {why}", path.display()));
     check_size(path).map_err(wrong)?;
@@ -271,4 +273,16 @@ async fn send(client: &Client, node: &NodeView, order: &RestartOrder) -> Result<
         .within(CHECK_TIMEOUT)
         .await
         .map_err(|failure| Failure { message: format!("{}: {}", node.name, failure.message), ..failure })
+}
+
+/// Refuses a device or a data set in place of a binary, before its first byte is read.
+pub(crate) fn check_size(binary: &Path) -> Result<(), String> {
+    let found = binary.metadata().map_err(|error| error.to_string())?;
+    if !found.is_file() {
+        return Err("this is no file".to_owned());
+    }
+    if found.len() > MAX_BINARY_BYTES {
+        return Err(format!("it has {} bytes, and a binary may have {} GiB", found.len(), MAX_BINARY_BYTES >> 30));
+    }
+    Ok(())
 }

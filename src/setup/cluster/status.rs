@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
+use flockwork_client::output::error::{Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, printable};
+use flockwork_client::session::Session;
 use flockwork_model::job::JobState;
 use flockwork_views::{AttentionKind, AttentionView, Condition, JobNumbersView, SummaryView};
-
-use crate::output::error::{Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, printable};
-use crate::session::Session;
 
 /// A node answers before it has counted many jobs. The command then asks again, at most this often.
 const MAX_REPEATS: u32 = 20;
@@ -20,7 +19,7 @@ const REPEAT_DELAY: Duration = Duration::from_millis(250);
 const OLD_FAILURE: Duration = Duration::from_hours(24);
 const LATEST_FAILURES: usize = 3;
 
-pub(crate) async fn status(session: &Session) -> Outcome {
+pub async fn status(session: &Session) -> Outcome {
     let client = session.client()?;
     let mut answer = client.summary().raw().await?;
     let mut summary = answer.read()?;

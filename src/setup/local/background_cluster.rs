@@ -10,6 +10,12 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::question;
+use flockwork_client::output::render::{note, printable, shortened, write_stderr};
+use flockwork_client::session::Session;
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_io::procfs;
 use flockwork_model::file::listed;
 use rustix::io::Errno;
@@ -17,17 +23,11 @@ use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
-use super::signals::Interrupts;
 use super::up::{ReadyCluster, UpArgs};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::question;
-use crate::output::render::{note, printable, shortened, write_stderr};
-use crate::session::Session;
 
 /// The arguments of `flockwork down`.
 #[derive(Debug, Args)]
-pub(crate) struct DownArgs {
+pub struct DownArgs {
     /// Do not ask before deleting results that nobody has fetched
     #[arg(short, long)]
     yes: bool,
@@ -143,7 +143,7 @@ async fn confirm_deletion(addresses: &[String]) -> Result<(), Failure> {
 }
 
 /// Stops the local cluster, and returns when its last process has ended.
-pub(crate) async fn down(session: &Session, args: &DownArgs) -> Outcome {
+pub async fn down(session: &Session, args: &DownArgs) -> Outcome {
     let Some((cluster, file)) = session.state.open_local_cluster() else {
         return Err(Failure::new(Kind::Failed, "you have no local cluster that runs")
             .with_hint("`flockwork up -d` starts one; a node that was started otherwise stops with SIGTERM"));

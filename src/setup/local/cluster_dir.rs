@@ -6,10 +6,9 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_io::private::{self, Access};
-
-use crate::output::error::Failure;
-use crate::output::render::note;
 
 /// The directory with the data and logs of a local cluster. A temporary one is removed when this value is dropped.
 #[derive(Debug)]

@@ -20,6 +20,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::http::call::read_answer;
+use flockwork_client::http::endpoints::LogQuery;
+use flockwork_client::http::{Client, random_key};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, note, span};
+use flockwork_client::session::Session;
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_io::gpus::GpuList;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
@@ -33,15 +41,7 @@ use self::picture::{JobCounts, ProgressDisplay};
 use self::work::Work;
 use super::cluster_dir::ClusterDir;
 use super::node_process::{Announcement, Launch, NodeProcess};
-use super::signals::Interrupts;
 use super::up::{start_cluster, stop_all};
-use crate::client::call::read_answer;
-use crate::client::endpoints::LogQuery;
-use crate::client::{Client, random_key};
-use crate::cluster::nodes::members;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, note, span};
-use crate::session::Session;
 
 /// The number of nodes.
 const NODES: usize = 3;
@@ -60,7 +60,7 @@ const JOBS_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// `flockwork demo`.
 #[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct DemoArgs {
+pub struct DemoArgs {
     /// Number of jobs
     #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u16).range(12..=1000))]
     jobs: u16,
@@ -84,7 +84,7 @@ fn client_of(node: &Announcement) -> Result<Client, Failure> {
     Ok(Client::new(std::slice::from_ref(&node.http_addr), None)?.persistent())
 }
 
-pub(crate) async fn demo(session: &Session, args: &DemoArgs) -> Outcome {
+pub async fn demo(session: &Session, args: &DemoArgs) -> Outcome {
     let mut interrupts = Interrupts::listen()?;
     let mut cluster = DemoCluster { nodes: Vec::new(), folder: ClusterDir::temporary("demo")? };
     let outcome = tokio::select! {

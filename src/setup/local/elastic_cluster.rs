@@ -8,18 +8,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::note;
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_views::NodeView;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::node_process::{Launch, NodeProcess};
-use super::signals::Interrupts;
 use super::up::LEAVE_TIMEOUT;
-use crate::client::Client;
 use crate::cluster::autoscale::{GROWTH_DELAY, INTERVAL, LastError, ScalingRule, ScalingStep, drain, next_removal};
-use crate::cluster::nodes::members;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::note;
 
 /// The nodes of a local cluster whose number changes.
 pub(crate) struct ElasticCluster<'a> {

@@ -13,16 +13,15 @@ use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::{note, quoted};
+use flockwork_client::settings::state::user_folder;
 use flockwork_io::gpus::GpuList;
 use flockwork_io::private::{self, Access};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::settings::state::user_folder;
 
 /// How long a node may take to become ready. This includes the time in which it looks for GPUs and other nodes.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -251,14 +250,6 @@ pub(crate) fn shell_command(launch: &Launch) -> String {
     let program = std::env::current_exe().map_or_else(|_| "flockwork".to_owned(), |path| path.display().to_string());
     let words = std::iter::once(program).chain(launch.arguments());
     words.map(|word| quoted(&word)).collect::<Vec<_>>().join(" ")
-}
-
-/// Returns `word`, quoted for a shell if necessary.
-pub(crate) fn quoted(word: &str) -> String {
-    // The library also quotes `=` and `,`, which are harmless in an argument, and would clutter each `--name=value`.
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=@,".contains(c));
-    // Only a NUL character cannot be quoted, and no argument of a program has one.
-    if is_plain { word.to_owned() } else { shlex::try_quote(word).unwrap_or_default().into_owned() }
 }
 
 /// Reads the line that the node prints when it is ready. Returns the reason if there is none.

@@ -9,6 +9,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, note};
+use flockwork_client::session::Session;
+use flockwork_client::settings::config::Source;
+use flockwork_client::settings::state::LocalCluster;
+use flockwork_client::settings::values::named_resource;
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_io::gpus::{self, GpuList};
 use flockwork_model::time::duration;
 use futures_util::FutureExt;
@@ -19,13 +26,6 @@ use super::background_cluster;
 use super::cluster_dir::ClusterDir;
 use super::elastic_cluster::ElasticCluster;
 use super::node_process::{Announcement, Launch, NodeProcess, shell_command};
-use super::signals::Interrupts;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, Printer, note};
-use crate::session::Session;
-use crate::settings::config::Source;
-use crate::settings::state::LocalCluster;
-use crate::submit::job_options::named_resource;
 
 /// How long a node may take to leave before it is killed.
 pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,7 +35,7 @@ const DEFAULT_IDLE: Duration = Duration::from_secs(60);
 
 /// `flockwork up`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct UpArgs {
+pub struct UpArgs {
     /// Run in the background, and return when the cluster is ready; `flockwork down` stops it
     #[arg(short, long)]
     pub(crate) detach: bool,
@@ -80,7 +80,7 @@ pub(crate) struct ReadyCluster {
     dir: PathBuf,
 }
 
-pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
+pub async fn up(session: &Session, args: &UpArgs) -> Outcome {
     if let Some(max) = args.max.filter(|max| *max < args.nodes) {
         let message = format!("--max {max} is below the {} nodes of the start", args.nodes);
         return Err(Failure::usage(message).with_hint("`--nodes` sets how many nodes start at once"));

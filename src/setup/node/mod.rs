@@ -1,9 +1,7 @@
-//! Reads the settings of `flockwork node`. `src/node_command` runs the node.
+//! Turns the settings of `flockwork node` into a plan. `src/node_command` runs the node.
 
-pub(super) mod addresses;
-pub(super) mod options;
-mod period;
-pub(super) mod remembered;
-pub(crate) mod settings;
-pub(super) mod show_config;
-mod start_hints;
+pub(crate) mod addresses;
+pub mod options;
+pub(crate) mod remembered;
+pub mod show_config;
+pub(crate) mod start_hints;

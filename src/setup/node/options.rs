@@ -8,6 +8,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches};
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
+use flockwork_client::settings::config::{Setting, Source, Sources, timing};
+use flockwork_client::settings::node::{NodeFlags, NodeSettings};
+use flockwork_client::settings::state::user_folder;
+use flockwork_client::settings::values::of_memory;
+use flockwork_client::settings::{config, shared_home};
 use flockwork_io::node_options::NodeOptions;
 use flockwork_io::telemetry::LogFormat;
 use flockwork_model::config::{Config, UNCOLLECTED_RETENTION};
@@ -19,12 +26,6 @@ use flockwork_model::resources::{Cpus, Resources};
 
 use super::addresses::{self, Findings};
 use super::remembered::{self, Remembered, Start};
-use super::settings::{NodeFlags, NodeSettings};
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::settings::config::{Setting, Source, Sources, timing};
-use crate::settings::shared_home;
-use crate::settings::state::user_folder;
 
 /// The name of the default data directory.
 const DATA_DIR_NAME: &str = "node";
@@ -34,15 +35,15 @@ const DATA_DIR_NAME: &str = "node";
 pub struct NodeArgs {
     /// Run the node as a service with these options, also after a reboot, and return when it is ready
     #[arg(long)]
-    pub(crate) install: bool,
+    pub install: bool,
     /// Stop the service of this machine's node, and do not start it again. Its data stays
     #[arg(long, conflicts_with = "install")]
-    pub(crate) uninstall: bool,
+    pub uninstall: bool,
     /// Only say whether this binary can take over from a node with these facts
     #[arg(long, hide = true, value_name = "JSON")]
     pub check_restart: Option<String>,
     #[command(flatten)]
-    pub(crate) settings: NodeFlags,
+    pub settings: NodeFlags,
     /// Format of the log on standard error; FLOCKWORK_LOG sets its level
     #[arg(long, value_enum, value_name = "FORMAT", env = "FLOCKWORK_LOG_FORMAT", default_value = "text")]
     pub log_format: LogFormat,
@@ -74,7 +75,7 @@ pub struct NodePlan {
 
 impl NodePlan {
     /// Selects the value of every setting, and checks all that can be checked without opening a file or a port.
-    pub(crate) fn settle(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
+    pub fn settle(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
         let mut plan = Self::read(flags, matches, sources)?;
         addresses::preview(&mut plan)?;
         Ok(plan)
@@ -89,7 +90,7 @@ impl NodePlan {
         {
             data_dir.value = shared_home::own_path(&folder, DATA_DIR_NAME);
         }
-        let data_dir = data_dir.map(crate::settings::config::with_home);
+        let data_dir = data_dir.map(config::with_home);
         let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
         let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
         let join = join.or_else(|| {
@@ -108,11 +109,7 @@ impl NodePlan {
     }
 
     /// Returns the plan for a node that starts now, and tells the user what comes from its data directory.
-    pub(crate) async fn for_start(
-        args: &NodeArgs,
-        matches: &ArgMatches,
-        sources: &Sources<'_>,
-    ) -> Result<Self, Failure> {
+    pub async fn for_start(args: &NodeArgs, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
         let plan = Self::read(&args.settings, matches, sources)?;
         let expected_dir = plan.settings.data_dir.value.clone();
         let mut plan = plan.claim_data_dir()?;
@@ -184,9 +181,9 @@ impl NodePlan {
             settings,
         };
         plan.check()?;
-        crate::submit::warnings::of_memory("memory", plan.settings.memory.value.unwrap_or_default());
-        crate::submit::warnings::of_memory("log_limit", plan.settings.log_limit.value);
-        crate::submit::warnings::of_memory("cache_limit", plan.settings.cache_limit.value);
+        of_memory("memory", plan.settings.memory.value.unwrap_or_default());
+        of_memory("log_limit", plan.settings.log_limit.value);
+        of_memory("cache_limit", plan.settings.cache_limit.value);
         Ok(plan)
     }
 
@@ -395,15 +392,14 @@ pub(super) fn unresolved(message: String) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use clap::{CommandFactory, FromArgMatches};
+    use clap::{Command, FromArgMatches};
 
     use super::*;
     use flockwork_model::resources::Memory;
 
     fn plan(arguments: &[&str]) -> Result<NodePlan, Failure> {
-        let all = ["flockwork", "node", "--config", "/dev/null", "--data-dir", "/tmp/x"].iter().chain(arguments);
-        let matches = crate::Cli::command().try_get_matches_from(all).unwrap();
-        let matches = matches.subcommand_matches("node").unwrap();
+        let all = ["node", "--data-dir", "/tmp/x"].iter().chain(arguments);
+        let matches = &NodeArgs::augment_args(Command::new("node")).try_get_matches_from(all).unwrap();
         let flags = NodeFlags::from_arg_matches(matches).unwrap();
         let sources = Sources::read(matches, Some("/dev/null".as_ref())).unwrap();
         NodePlan::settle(&flags, matches, &sources)

@@ -15,15 +15,13 @@ use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command};
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::{note, quoted};
+use flockwork_client::settings::config::Sources;
+use flockwork_client::settings::node::NodeFlags;
 use flockwork_io::private;
 use flockwork_model::invite::Invite;
 use serde::{Deserialize, Serialize};
-
-use super::settings::NodeFlags;
-use crate::local::node_process::quoted;
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::settings::config::Sources;
 
 const FILE_NAME: &str = "options.json";
 const PENDING_INVITE_FILE: &str = "pending-invite";

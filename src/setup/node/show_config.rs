@@ -1,14 +1,14 @@
 //! `flockwork config show` prints every setting with its source.
 
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Tone, printable};
+use flockwork_client::session::Session;
+use flockwork_client::settings::config::{Setting, Source, Sources};
 use serde_json::{Map, Value, json};
 
 use super::options::NodePlan;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, Tone, printable};
-use crate::session::Session;
-use crate::settings::config::{Setting, Source, Sources};
 
-pub(crate) fn show(session: &Session, output: &Setting<OutputForm>, plan: &NodePlan, sources: &Sources<'_>) -> Outcome {
+pub fn show(session: &Session, output: &Setting<OutputForm>, plan: &NodePlan, sources: &Sources<'_>) -> Outcome {
     let addresses = &session.addresses;
     let of_file = |name, value: &Option<String>| {
         (name, value.clone().map(Value::from), if value.is_some() { Source::File } else { Source::Default })

@@ -2,9 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::render::quoted;
+
 use super::options::NodePlan;
-use crate::add::launcher::SERVICE_VARIABLE;
-use crate::local::node_process::quoted;
+
+/// Tells a node that its options come from the settings of a service.
+pub(crate) const SERVICE_VARIABLE: &str = "FLOCKWORK_SERVICE";
 
 /// The options in which a further node must agree with the first one.
 const CLUSTER_OPTIONS: [&str; 5] = ["--cluster=", "--replicas=", "--partitions=", "--forget-after=", "--profile="];

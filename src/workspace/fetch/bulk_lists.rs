@@ -6,6 +6,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef};
 use flockwork_model::id::ObjectId;
@@ -15,8 +17,6 @@ use indicatif::ProgressBar;
 
 use super::Source;
 use super::version::{LIST_TIMEOUT, Version};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
 
 const MAX_PARALLEL_REQUESTS: usize = 4;
 

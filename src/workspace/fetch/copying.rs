@@ -8,6 +8,11 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use flockwork_client::http::Client;
+use flockwork_client::http::call::Download;
+use flockwork_client::http::compression::ReadError;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
 use flockwork_model::file::{FileRef, Tree, listed};
 use flockwork_model::stored::PackPlace;
@@ -16,15 +21,10 @@ use indicatif::ProgressBar;
 use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use super::destination::{Destination, Partial};
+use super::losses::Losses;
 use super::patching::download_changes;
 use super::staging::{Staged, Staging};
 use super::{MAX_PARALLEL_READS, Source, cannot_write, has_content};
-use crate::client::Client;
-use crate::client::call::Download;
-use crate::client::compression::ReadError;
-use crate::jobs::losses::Losses;
-use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind};
 
 /// The delay after a download has broken off without progress.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);

@@ -7,7 +7,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
@@ -18,13 +17,10 @@ use flockwork_model::file::DIRECTORY_MODE;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
+use crate::input_files::temporary_names::temporary_name;
+
 /// The rights of the owner in a mode.
 const OWNER_BITS: u32 = 0o700;
-
-const PARTIAL_PREFIX: &str = ".flockwork-";
-
-/// The directory for the files that jobs with `--sync` have deleted.
-pub(super) const TRASH: &str = ".flockwork-trash";
 
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 
@@ -147,19 +143,6 @@ fn set_mode(parent: &OwnedFd, name: &Path, mode: Option<u32>) {
     if let Some(mode) = mode {
         let _ = rustix::fs::chmodat(parent, name, Mode::from(mode), AtFlags::empty());
     }
-}
-
-pub(crate) fn temporary_name() -> String {
-    format!("{PARTIAL_PREFIX}{:032x}", rand::random::<u128>())
-}
-
-/// Whether this is the name of an unfinished download, of a directory of such, or of the trash.
-pub(crate) fn is_temporary_name(name: &OsStr) -> bool {
-    let name = name.to_string_lossy();
-    let is_random = |text: &str| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    name.strip_prefix(PARTIAL_PREFIX).is_some_and(is_random)
-        || name.starts_with(super::staging::PREFIX)
-        || name == TRASH
 }
 
 /// A file that does not have its final name yet. It is deleted if it is dropped before.

@@ -8,6 +8,16 @@ use std::path::Path;
 use std::pin::pin;
 use std::rc::Rc;
 
+use flockwork_client::http::call::Download;
+use flockwork_client::jobs::flow_steps::{counted_steps, flow_of, flows_of};
+use flockwork_client::jobs::names::{Intent, full_id};
+use flockwork_client::jobs::outcome::wait_and_report;
+use flockwork_client::jobs::waiting::wait_for;
+use flockwork_client::jobs::watcher::{EventItem, job_ends};
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::bars::progress_bar;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use flockwork_client::output::render::note;
 use flockwork_model::file::{FileRef, check_path};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
@@ -21,16 +31,6 @@ use super::copying::open_if_equal;
 use super::selection::{Included, Selection};
 use super::staging::Staging;
 use super::{Fetch, MAX_PARALLEL_READS, cannot_write};
-use crate::client::call::Download;
-use crate::client::waiting::wait_for;
-use crate::client::watcher::{EventItem, job_ends};
-use crate::client::work::Works;
-use crate::job_names::{Intent, full_id};
-use crate::jobs::flow_steps::{counted_steps, flow_of, flows_of};
-use crate::jobs::wait_and_report;
-use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::render::note;
-use crate::submit::input_files::progress_bar;
 
 /// A job, and the directory for the files of its step or array.
 type EndedJob = (ObjectId, Rc<Path>);

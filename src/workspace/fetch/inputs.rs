@@ -5,6 +5,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use flockwork_client::output::bars::progress_bar;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{note, printable};
 use flockwork_model::stored::{Contents, TimeOrder};
 use flockwork_views::{JobView, short_id};
 
@@ -13,9 +16,6 @@ use super::destination::Destination;
 use super::placing::Placer;
 use super::selection::select;
 use super::{Fetch, Source, cannot_write, files_of, print_path};
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{note, printable};
-use crate::submit::input_files::progress_bar;
 
 /// The name of the file that gets the standard input.
 const STDIN_FILE: &str = "flockwork-stdin";

@@ -3,11 +3,11 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
 use flockwork_views::SEEN_HEADER;
 
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
 use flockwork_model::request::ErrorCause;
 
 /// The number of losses that are named.
@@ -22,11 +22,11 @@ struct Loss {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Losses(RefCell<Vec<Loss>>);
+pub struct Losses(RefCell<Vec<Loss>>);
 
 impl Losses {
     /// Notes that `what` is missing. Returns the failure if the other files would meet it too.
-    pub(super) async fn add(
+    pub async fn add(
         &self,
         client: &Client,
         what: String,
@@ -45,12 +45,12 @@ impl Losses {
         Ok(())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
 
     /// Names each loss after `label`, and fails like the first one.
-    pub(super) fn report(&self, label: &str) -> Result<(), Failure> {
+    pub fn report(&self, label: &str) -> Result<(), Failure> {
         let losses = self.0.take();
         for loss in losses.iter().take(MAX_NAMED) {
             note(&format!("{label}: {}", loss.what));
@@ -68,7 +68,7 @@ impl Losses {
 const NO_COPY: &str = "the nodes that stored them are down or forgotten";
 
 /// Whether a node has found no copy of a file that a job names.
-pub(super) fn has_no_copy(failure: &Failure) -> bool {
+pub fn has_no_copy(failure: &Failure) -> bool {
     matches!(failure.cause, Some(ErrorCause::NoStoredFile | ErrorCause::NoReplica))
 }
 

@@ -8,14 +8,15 @@ mod copying;
 mod destination;
 mod follow;
 mod inputs;
-pub(crate) mod named;
+pub mod losses;
+pub mod named;
 mod parts;
 mod patching;
 mod placing;
 mod report;
 mod selection;
 mod staging;
-pub(crate) mod sync;
+pub mod sync;
 mod verdict;
 mod version;
 
@@ -27,6 +28,18 @@ use std::time::SystemTime;
 
 use clap::Args;
 use destination::Destination;
+use flockwork_client::http::Client;
+use flockwork_client::jobs::collecting::mark_if_ended;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::jobs::notes;
+use flockwork_client::jobs::tasks::counted_jobs;
+use flockwork_client::jobs::work::{Works, note_newer_retry};
+use flockwork_client::output::bars::{progress_bar, with_spinner};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::json_array::JsonArrayOption;
+use flockwork_client::output::render::{add_bar, note, printable};
+use flockwork_client::session::Session;
+use flockwork_client::signals::termination::Termination;
 use flockwork_model::array::{Row, differs_between_tasks};
 use flockwork_model::file::{Attributes, FileRef, TOP, Tree, check_path, listed};
 use flockwork_model::id::ObjectId;
@@ -40,35 +53,25 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use self::bulk_lists::SmallFiles;
 use self::copying::Wanted;
-pub(crate) use self::destination::{is_temporary_name, temporary_name};
+use self::losses::{Losses, has_no_copy};
 use self::placing::Placer;
 use self::report::Arrived;
 use self::selection::select;
 use self::staging::Staging;
 use self::verdict::Entry;
 use self::version::Version;
-use super::collecting::mark_if_ended;
-use super::losses::{Losses, has_no_copy};
-use super::results::counted_jobs;
-use crate::client::work::{Works, note_newer_retry};
-use crate::client::{Client, notes};
-use crate::compat::parallel::termination::Termination;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::json_array::JsonArrayOption;
-use crate::output::render::{add_bar, note, printable};
-use crate::session::Session;
-use crate::submit::input_files::{Written, progress_bar, reference_of};
+use crate::input_files;
+use crate::input_files::{Written, reference_of};
 
 /// The number of tasks whose notes are shown.
 const MAX_SHOWN_NOTES: usize = 5;
 
 /// The number of files, or of lists of files, that are read at the same time.
-pub(super) const MAX_PARALLEL_READS: usize = 8;
+pub const MAX_PARALLEL_READS: usize = 8;
 
 /// The arguments of `flockwork fetch`.
 #[derive(Debug, Args)]
-pub(crate) struct FetchArgs {
+pub struct FetchArgs {
     /// Job, or array: then the files of all tasks
     #[arg(value_name = "ID")]
     job: String,
@@ -220,7 +223,7 @@ impl Source {
             is_incomplete: job.incomplete,
             gaps: notes.iter().filter(|note| !note.leaves_result_whole()).map(|note| note.kind.known()).collect(),
             submitted_at: job.submitted_at,
-            project: job.spec.files_in.get(crate::submit::input_files::PROJECT).map(|project| project.id),
+            project: job.spec.files_in.get(input_files::PROJECT).map(|project| project.id),
             has_one_list: job.state == JobState::Succeeded
                 && job.attempts.len() == 1
                 && job.checkpoint.is_none()
@@ -238,7 +241,7 @@ impl Source {
     }
 }
 
-pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
+pub async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut works = Works::new(&client);
     // Each run has its own inputs, whereas the results of all runs belong together.
@@ -397,7 +400,7 @@ async fn lists_of(
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
     let is_running = sources.iter().any(|source| source.version.running);
     let waiting = if is_running { "the node of the job stores its files" } else { "reading the list" };
-    let (lists, notes): (Vec<FileList>, Vec<Vec<String>>) = super::with_spinner(waiting, listing.try_collect()).await?;
+    let (lists, notes): (Vec<FileList>, Vec<Vec<String>>) = with_spinner(waiting, listing.try_collect()).await?;
     bar.finish_and_clear();
     show_notes(notes.iter().flatten());
     Ok(lists)
@@ -544,7 +547,7 @@ fn below<T>(dir: &str, entries: BTreeMap<String, T>) -> BTreeMap<String, T> {
 }
 
 /// Shows of how many tasks something was read.
-pub(super) fn tasks_bar(tasks: usize) -> ProgressBar {
+pub fn tasks_bar(tasks: usize) -> ProgressBar {
     let style =
         ProgressStyle::with_template("{wide_bar} {pos} of {len} tasks read").expect("the template is a valid constant");
     add_bar(ProgressBar::new(tasks as u64).with_style(style))

@@ -8,6 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::bars::progress_bar;
+use flockwork_client::output::error::Failure;
 use flockwork_model::file::{Attributes, FileRef, PIECE_BYTES, TOP, Tree};
 use flockwork_model::job::JobState;
 use flockwork_model::stored::{Contents, TimeOrder};
@@ -16,29 +19,26 @@ use indicatif::{ProgressBar, ProgressFinish};
 
 use super::copying::{Copier, Wanted};
 use super::destination::{Destination, Partial};
+use super::losses::Losses;
 use super::report::Arrived;
 use super::version::Version;
 use super::{Source, cannot_write, files_of, has_content, paths_of};
-use crate::client::Client;
-use crate::jobs::losses::Losses;
-use crate::output::error::Failure;
-use crate::submit::input_files::progress_bar;
 
 #[derive(Debug, Default)]
-pub(crate) struct Copied {
-    pub(crate) bytes: u64,
+pub struct Copied {
+    pub bytes: u64,
     /// The local paths that were written. They are not synced.
-    pub(crate) paths: Vec<PathBuf>,
+    pub paths: Vec<PathBuf>,
     /// The names that the job has not left.
-    pub(crate) missing: Vec<String>,
+    pub missing: Vec<String>,
     /// Whether the files came from the directory of the attempt, because its node could not store them.
-    pub(crate) is_rescued: bool,
+    pub is_rescued: bool,
 }
 
 /// Each of `paths` is a local directory, and the name of a file or directory below it and in the job.
 ///
 /// `before_write` gets some local paths and their bytes. Its result is dropped when their write has ended.
-pub(crate) async fn copy_named<Guard>(
+pub async fn copy_named<Guard>(
     client: &Client,
     job: &JobView,
     paths: &[(&Path, &str)],

@@ -2,18 +2,18 @@
 
 use std::path::PathBuf;
 
+use flockwork_client::http::job_list::note_missing_jobs;
+use flockwork_client::jobs::flow_steps::{counted_steps, flow_of};
+use flockwork_client::jobs::notes;
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::error::{Failure, Kind, exit};
+use flockwork_client::output::render::note;
 use flockwork_model::file::check_path;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::JobView;
 
 use super::{Fetch, Layout, copy};
-use crate::client::job_list::note_missing_jobs;
-use crate::client::notes;
-use crate::client::work::Works;
-use crate::jobs::flow_steps::{counted_steps, flow_of};
-use crate::output::error::{Failure, Kind, exit};
-use crate::output::render::note;
 
 /// One of the newest runs has mostly succeeded.
 const RUNS_PER_PAGE: usize = 16;

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use flockwork_client::http::Client;
+use flockwork_client::http::compression::FileStream;
+use flockwork_client::output::bars::with_spinner;
 use flockwork_model::file::{FileContent, FileRef, PIECE_BYTES};
 use flockwork_model::patch::{MAX_PATCH_BYTES, MIN_PATCHED_BYTES, Rebuild, Signatures, signature};
 use indicatif::ProgressBar;
 use tokio::task::spawn_blocking;
 
-use crate::client::Client;
-use crate::client::compression::FileStream;
-use crate::jobs::with_spinner;
-use crate::submit::input_files::file_of;
+use crate::input_files::file_of;
 
 /// The signatures of so many pieces, or 16 GiB, fit into one request.
 const MAX_BASE_PIECES: u32 = 4_096;

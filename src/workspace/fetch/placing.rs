@@ -11,6 +11,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use flockwork_client::http::node_clock;
+use flockwork_client::output::error::Failure;
 use flockwork_model::file::Tree;
 use flockwork_model::id::ObjectId;
 use flockwork_views::JobView;
@@ -21,9 +23,7 @@ use super::destination::{Destination, Partial};
 use super::report::{Arrived, Cause};
 use super::verdict::{Entry, place_beside};
 use super::{Fetch, Source, cannot_write};
-use crate::client::node_clock;
-use crate::output::error::Failure;
-use crate::submit::input_files::{Fact, Ledger};
+use crate::input_files::{Fact, Ledger};
 
 pub(super) struct Placer<'a> {
     job: &'a JobView,

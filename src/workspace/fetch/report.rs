@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
 use flockwork_model::file::listed;
 
 use super::cannot_write;
-use crate::jobs::losses::Losses;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
+use super::losses::Losses;
 
 /// Why the job's version of a file went beside its place. The last one explains a command with several causes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

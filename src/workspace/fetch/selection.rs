@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_model::file::{TOP, Tree, link_destination, listed, plain_path, plain_pattern, quoted_pattern};
 use globset::{GlobBuilder, GlobMatcher};
 
 use super::paths_of;
-use crate::output::error::Failure;
-use crate::output::render::note;
 
 /// Removes what the user does not want, and says what is surprising about the rest.
 pub(super) fn select(patterns: &[String], trees: &mut [Tree]) -> Result<(), Failure> {

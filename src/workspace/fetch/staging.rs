@@ -13,6 +13,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use flockwork_client::http::call::Download;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
 use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
@@ -22,15 +25,11 @@ use indicatif::ProgressBar;
 use super::cannot_write;
 use super::copying::download;
 use super::destination::Partial;
-use crate::client::call::Download;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::submit::input_files::reference_of;
+use crate::input_files::reference_of;
+use crate::input_files::temporary_names::STAGING_PREFIX;
 
 /// A command deletes the downloads of other jobs that no command has continued for so long.
 const MAX_ABANDONED_AGE: Duration = Duration::from_secs(7 * 24 * 3_600);
-
-pub(super) const PREFIX: &str = ".flockwork-fetch-";
 
 /// Hides the directory from Git and `--project`. A running command has a lock on this file.
 const MARKER: &str = ".gitignore";
@@ -72,7 +71,7 @@ pub(super) struct Staged {
 
 impl Staging {
     pub(super) fn create(to: &Path, job: ObjectId) -> io::Result<Self> {
-        let prefix = format!("{PREFIX}{job}-");
+        let prefix = format!("{STAGING_PREFIX}{job}-");
         let mut staging = Self {
             dir: to.join(format!("{prefix}{:016x}", rand::random::<u64>())),
             new_parents: to.ancestors().take_while(|dir| !dir.exists()).map(Path::to_owned).collect(),
@@ -215,7 +214,7 @@ fn take_abandoned(to: &Path, prefix: &str) -> Option<(PathBuf, File)> {
     let mut taken = None;
     for entry in to.read_dir().into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
-        if name.starts_with(PREFIX)
+        if name.starts_with(STAGING_PREFIX)
             && let Ok(found) = entry.metadata()
             && found.is_dir()
             && found.uid() == rustix::process::geteuid().as_raw()

@@ -13,6 +13,16 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::collecting::mark_if_ended;
+use flockwork_client::jobs::facts::exit_code_for_shell;
+use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::bars::progress_bar;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use flockwork_client::output::render::note;
+use flockwork_client::signals::ctrl_c::CtrlC;
+use flockwork_client::signals::termination::Termination;
 use flockwork_model::file::{PIECE_BYTES, TOP, Tree, listed};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{CacheKey, JobState};
@@ -25,7 +35,7 @@ use indicatif::{ProgressBar, ProgressFinish};
 use self::arrival::Arrival;
 use self::in_use::OpenFiles;
 use self::trash::Trash;
-use super::destination::TRASH;
+use super::losses::Losses;
 use super::named::Copied;
 use super::report::Arrived;
 use super::staging::Staging;
@@ -33,21 +43,12 @@ use super::version::Version;
 use super::{
     Fetch, FileList, MAX_PARALLEL_READS, Source, cannot_write, files_of, lists_of, print_path, select, sources_of,
 };
-use crate::client::Client;
-use crate::client::watcher::wait_once;
-use crate::client::work::Works;
-use crate::compat::parallel::termination::Termination;
-use crate::jobs::collecting::mark_if_ended;
-use crate::jobs::losses::Losses;
-use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::job::exit_code_for_shell;
-use crate::output::render::note;
-use crate::submit::ctrl_c::CtrlC;
-use crate::submit::input_files::{Deletions, Fact, Ledger, PROJECT, entries_of, producer_of, progress_bar};
+use crate::input_files::temporary_names::TRASH;
+use crate::input_files::{Deletions, Fact, Ledger, PROJECT, entries_of, producer_of};
 
 /// A local directory that takes changes.
 #[derive(Debug)]
-pub(crate) struct SyncedDir {
+pub struct SyncedDir {
     path: PathBuf,
     ledger: Ledger,
     /// Whether this very command has sent the directory.
@@ -59,7 +60,7 @@ pub(crate) struct SyncedDir {
 }
 
 impl SyncedDir {
-    pub(crate) fn current() -> Self {
+    pub fn current() -> Self {
         Self { has_sent_job: true, ..Self::at(Path::new(TOP)) }
     }
 
@@ -75,7 +76,7 @@ impl SyncedDir {
     }
 
     /// When this directory was listed for the job. `None` if another directory has sent it.
-    pub(crate) fn sent_at(&self, spec: &Spec) -> Option<SystemTime> {
+    pub fn sent_at(&self, spec: &Spec) -> Option<SystemTime> {
         self.ledger.time_of(&Fact::Sent(spec.files_in.get(PROJECT)?.id))
     }
 
@@ -120,7 +121,7 @@ impl SyncedDir {
     }
 
     /// Whether this directory has sent a job with `sync`, and has not got all of its changes yet.
-    pub(crate) async fn awaits_files_of(&self, client: &Client, job: &JobView) -> Result<bool, Failure> {
+    pub async fn awaits_files_of(&self, client: &Client, job: &JobView) -> Result<bool, Failure> {
         if self.sent_at(&job.spec).is_none() || job.removed {
             return Ok(false);
         }
@@ -135,7 +136,7 @@ impl SyncedDir {
     }
 
     /// Writes the changes of a task that has ended. For `before_write`, see [`copy_named`](super::named::copy_named).
-    pub(crate) async fn copy_task<Guard>(
+    pub async fn copy_task<Guard>(
         &self,
         client: &Client,
         task: &JobView,
@@ -278,7 +279,7 @@ impl Fetch<'_> {
     }
 }
 
-pub(crate) fn fetch_advice(ids: &[ObjectId]) -> String {
+pub fn fetch_advice(ids: &[ObjectId]) -> String {
     match ids {
         [id] => format!("`flockwork fetch --follow {id}` brings its files here"),
         _ => "`flockwork fetch --follow ID` brings the files of each job here".to_owned(),
@@ -288,7 +289,7 @@ pub(crate) fn fetch_advice(ids: &[ObjectId]) -> String {
 /// Ends a command that has sent the current directory, and has waited for its jobs with the outcome `waited`.
 ///
 /// `ended` is one of the jobs, if the command has read it. The exit code of a failed job counts before a failed copy.
-pub(crate) async fn bring_back(client: &Client, ids: &[ObjectId], ended: Option<&JobView>, waited: Outcome) -> Outcome {
+pub async fn bring_back(client: &Client, ids: &[ObjectId], ended: Option<&JobView>, waited: Outcome) -> Outcome {
     let advice = fetch_advice(ids);
     let is_output_closed = waited.as_ref().is_err_and(|failure| failure.kind == Kind::OutputClosed);
     let mut code = match waited {
@@ -334,7 +335,7 @@ pub(crate) async fn bring_back(client: &Client, ids: &[ObjectId], ended: Option<
 }
 
 /// Ends a `retry` that has waited for its jobs with the exit `code`. Those that this directory has sent return their files.
-pub(crate) async fn bring_back_retries(client: &Client, ids: &[ObjectId], code: u8) -> Outcome {
+pub async fn bring_back_retries(client: &Client, ids: &[ObjectId], code: u8) -> Outcome {
     let local = SyncedDir::current();
     let jobs = stream::iter(ids).map(|id| wait_once(client, *id, None)).buffered(MAX_PARALLEL_READS);
     let jobs: Vec<JobView> = jobs.map_ok(|(job, _)| job).try_collect().await?;
@@ -345,7 +346,7 @@ pub(crate) async fn bring_back_retries(client: &Client, ids: &[ObjectId], code: 
 }
 
 /// Says how to get the changes of ended jobs with `--sync`, for a command that does not return them.
-pub(crate) fn note_waiting_files<'a>(jobs: impl IntoIterator<Item = &'a JobView>) {
+pub fn note_waiting_files<'a>(jobs: impl IntoIterator<Item = &'a JobView>) {
     let synced = jobs.into_iter().filter(|job| job.spec.sync && job.state.is_terminal() && !job.removed);
     let ids: Vec<ObjectId> = synced.map(|job| job.id).collect();
     if !ids.is_empty() {

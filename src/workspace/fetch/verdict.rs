@@ -14,8 +14,9 @@ use std::path::Path;
 use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 
-use crate::submit::input_files::reference_of;
 use flockwork_io::file_version::FileVersion;
+
+use crate::input_files::reference_of;
 
 /// The longest name of a file, in bytes.
 const MAX_NAME_BYTES: usize = 255;

@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::http::call::{Call, Download};
+use flockwork_client::http::endpoints::FileVersion;
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{FilesView, JobView};
-
-use crate::client::Client;
-use crate::client::call::{Call, Download};
-use crate::client::endpoints::FileVersion;
-use crate::output::error::{Failure, Kind};
 
 /// How long a node may take to store the files of a running job.
 const LIVE_FILES_TIMEOUT: Duration = Duration::from_secs(3_600);

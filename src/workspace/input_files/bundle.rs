@@ -3,6 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_io::private::{self, Access};
 use flockwork_model::file::{FileRef, TOP};
 
@@ -13,9 +16,6 @@ use super::scan::Listing;
 use super::secrets::SecretFilter;
 use super::sources::LocalFile;
 use super::written::Notes;
-use crate::client::Client;
-use crate::output::error::Failure;
-use crate::output::render::note;
 
 #[derive(Debug)]
 pub(crate) struct Bundle(Listing);

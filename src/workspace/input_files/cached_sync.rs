@@ -13,6 +13,9 @@ use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::Failure;
+use flockwork_client::session::Session;
 use flockwork_io::private;
 use flockwork_model::array::fill_text;
 use flockwork_model::file::{DIRECTORY_MODE, FileRef, TOP, Tree, is_within, plain_path};
@@ -28,9 +31,6 @@ use super::places::has_placeholder;
 use super::project::note_changed_files;
 use super::written::{notes_file, redirected_to};
 use super::{Fact, Ledger, PROJECT, Stored, reference_of, tasks_in};
-use crate::json::spec_of;
-use crate::output::error::Failure;
-use crate::session::Session;
 
 /// The number of submits that the notes of one directory keep. Each has a list of all files.
 const MAX_SUBMITS: usize = 8;
@@ -59,7 +59,7 @@ pub(crate) fn producer_of(spec: &Spec, project: ObjectId) -> CacheKey {
 }
 
 /// Counts the file into which `results` has printed the table of an array among the outputs of that array.
-pub(crate) fn note_printed_table(array: &Spec) {
+pub fn note_printed_table(array: &Spec) {
     let Some(project) = array.files_in.get(PROJECT).filter(|_| array.sync && array.cache) else { return };
     let (Some(path), Ok(here)) = (redirected_to(1), std::env::current_dir()) else { return };
     let Some(name) = path.strip_prefix(&here).ok().and_then(Path::to_str) else { return };
@@ -105,7 +105,7 @@ impl Submit {
 impl Stored {
     /// Gives the specs the directory of an earlier submit if that lets `--cache` reuse its tasks, or else names the files
     /// that prevent it. `typed` is the command before its placeholders got quotes.
-    pub(crate) async fn continue_earlier_submit(
+    pub async fn continue_earlier_submit(
         &self,
         session: &Session,
         is_dry_run: bool,

@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use flockwork_client::http::Client;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_model::file::{DIRECTORY_MODE, FileContent, FileRef, TOP, Tree};
 use flockwork_model::spec::InvalidField;
 use flockwork_model::stored::shards::{self, Assembly};
@@ -16,10 +20,6 @@ use super::shared_upload::{MIN_SHARED_BYTES, wait_for_turn};
 use super::sources::Source;
 use super::turn::Turn;
 use super::upload::upload;
-use crate::client::Client;
-use crate::jobs::with_spinner;
-use crate::output::error::Failure;
-use crate::output::render::note;
 
 /// How long a node may take to check the list of a large directory.
 const LARGE_LIST_TIMEOUT: Duration = Duration::from_secs(600);

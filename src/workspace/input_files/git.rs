@@ -7,8 +7,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-use crate::output::render::note;
-use crate::submit::git_command::git_command;
+use flockwork_client::output::render::note;
+
+use super::git_command::git_command;
 
 const LIST_IGNORED: &str = "ls-files -z --others --ignored --exclude-standard";
 

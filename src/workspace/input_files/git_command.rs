@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Spaces separate the arguments.
-pub(super) fn git_command(dir: &Path, arguments: &str) -> Command {
+pub fn git_command(dir: &Path, arguments: &str) -> Command {
     let mut git = Command::new("git");
     // The settings of a downloaded repository could name any program as the monitor.
     git.args(["-c", "core.fsmonitor="]).args(arguments.split(' ')).current_dir(dir);

@@ -6,6 +6,11 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::warn;
+use flockwork_client::settings::hooks::scripts_in;
+use flockwork_client::settings::text;
+use flockwork_client::settings::text::{Content, SizeLimit};
 use flockwork_model::file::check_path;
 use flockwork_model::hook::Trigger;
 use flockwork_model::hook::spec::MAX_SCRIPT_BYTES;
@@ -13,10 +18,6 @@ use flockwork_model::spec::MAX_SPEC_BYTES;
 use serde_json::{Map, Value};
 
 use super::PROJECT;
-use crate::output::error::Failure;
-use crate::settings::text::{self, Content, SizeLimit};
-use crate::submit::hooks::scripts_in;
-use crate::submit::warnings::warn;
 
 const FIELD: &str = "hook_scripts";
 
@@ -24,10 +25,10 @@ const FIELD: &str = "hook_scripts";
 const SPARE_BYTES: usize = 256;
 
 /// The space that a full array leaves for the scripts. JSON writes a newline or a quote as two bytes.
-pub(crate) const RESERVED_BYTES: usize = 2 * MAX_SCRIPT_BYTES;
+pub const RESERVED_BYTES: usize = 2 * MAX_SCRIPT_BYTES;
 
 /// Adds the scripts to the specs and their steps, and warns of each that stays here. `file` is that of `submit -f`.
-pub(crate) fn add_to(specs: &mut [Value], file: Option<&str>) -> Result<(), Failure> {
+pub fn add_to(specs: &mut [Value], file: Option<&str>) -> Result<(), Failure> {
     let base = file.and_then(|file| Path::new(file).parent()).unwrap_or(Path::new(""));
     for whole in specs {
         let steps = (0..steps_of(whole).count()).map(|at| format!("/steps/{at}/spec"));

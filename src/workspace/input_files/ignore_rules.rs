@@ -14,6 +14,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
+use flockwork_client::settings::text;
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
@@ -23,9 +26,6 @@ use super::scan::unreadable;
 use super::secrets::{FILE_RULES, Suspicion};
 use super::untidy_lines::UntidyLines;
 use super::written::real_path;
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::settings::text;
 use flockwork_model::stored::local_names::{VERSION_CONTROL, is_local_directory};
 
 pub(super) const OWN_FILE: &str = ".flockworkignore";

@@ -8,16 +8,15 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::session::Session;
 use flockwork_model::file::FileRef;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 
-use crate::Session;
-use crate::client::Client;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-
 /// A longer lease keeps the disks full for longer. With a shorter one, the submit adds a lease of its own.
-pub(crate) const SHORT_LEASE: Duration = Duration::from_secs(25);
+pub const SHORT_LEASE: Duration = Duration::from_secs(25);
 
 /// How long a node may take to renew all parts of a large directory.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -38,7 +37,7 @@ pub(super) fn remember(client: Option<&Client>, file: FileRef) -> FileRef {
 }
 
 /// Asks the nodes to delete the uploads of a command that has failed. They keep each file that a job names.
-pub(crate) async fn release_after_failure(session: &Session, outcome: &Outcome) {
+pub async fn release_after_failure(session: &Session, outcome: &Outcome) {
     let uploads = std::mem::take(&mut *UPLOADS.lock());
     let code = outcome.as_ref().map_or_else(Failure::exit_code, |code| *code);
     // After an interruption, the user repeats the command, which continues the upload.
@@ -50,16 +49,12 @@ pub(crate) async fn release_after_failure(session: &Session, outcome: &Outcome) 
     releases.buffer_unordered(MAX_PARALLEL_RELEASES).take_until(tokio::time::sleep(RELEASE_TIMEOUT)).count().await;
 }
 
-pub(crate) fn with_short_lease(client: Client) -> Client {
+pub fn with_short_lease(client: Client) -> Client {
     client.with_lease(Some(SHORT_LEASE))
 }
 
 /// Whether each of the files [is whole](is_whole). A dry run has no client, and has stored nothing that could go.
-pub(crate) async fn are_whole(
-    client: Option<&Client>,
-    files: BTreeSet<FileRef>,
-    since: SystemTime,
-) -> Result<bool, Failure> {
+pub async fn are_whole(client: Option<&Client>, files: BTreeSet<FileRef>, since: SystemTime) -> Result<bool, Failure> {
     let Some(client) = client else { return Ok(true) };
     for file in files {
         if !is_whole(client, file, since).await? {
@@ -70,7 +65,7 @@ pub(crate) async fn are_whole(
 }
 
 /// Whether a job that is submitted now finds all of `file`. `since` is the beginning of its upload by `client`.
-pub(crate) async fn is_whole(client: &Client, file: FileRef, since: SystemTime) -> Result<bool, Failure> {
+pub async fn is_whole(client: &Client, file: FileRef, since: SystemTime) -> Result<bool, Failure> {
     if client.lease().is_none_or(|lease| since.elapsed().is_ok_and(|age| age < lease / 2)) {
         return Ok(true);
     }

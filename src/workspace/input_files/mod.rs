@@ -5,14 +5,15 @@
 
 mod bundle;
 mod cached_sync;
-pub(crate) mod client_project;
+pub mod client_project;
 mod deletions;
 mod directory;
 mod git;
+pub mod git_command;
 mod hash_index;
-pub(super) mod hook_scripts;
+pub mod hook_scripts;
 mod ignore_rules;
-pub(crate) mod leases;
+pub mod leases;
 mod ledger;
 mod patching;
 mod places;
@@ -21,8 +22,9 @@ mod python_project;
 mod scan;
 mod secrets;
 mod shared_upload;
-pub(crate) mod sources;
+pub mod sources;
 mod task_inputs;
+pub(crate) mod temporary_names;
 mod turn;
 mod untidy_lines;
 mod upload;
@@ -33,40 +35,41 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::SystemTime;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
+use flockwork_client::spec_check::check;
 use flockwork_model::array::Array;
 use flockwork_model::file::{FileContent, FileRef, TOP, check_path, is_within, listed, plain_path};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::MAX_JOB_PATHS;
 
 use self::directory::{send_tree, store_files};
-use super::job_options::check;
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
 pub(crate) use bundle::{Bundle, cache_dir_for};
-pub(crate) use cached_sync::{entries_of, note_printed_table, producer_of};
+pub use cached_sync::note_printed_table;
+pub(crate) use cached_sync::{entries_of, producer_of};
 pub(crate) use deletions::Deletions;
 pub(crate) use ledger::{Fact, Ledger};
-pub(crate) use places::Task;
+pub use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
-pub(crate) use project::{PROJECT, Project, ProjectKind, StoredProject, TakenOut};
+pub use project::{PROJECT, Project, ProjectKind, StoredProject, TakenOut};
 use scan::{Listing, too_large};
-pub(crate) use task_inputs::{SharedInputs, TaskInputs};
-pub(crate) use turn::{Turn, Turns};
-pub(crate) use upload::{file_of, progress_bar, reference_of};
-pub(crate) use written::{Written, WrittenInParts, notes_file, redirected_to};
+pub use task_inputs::{SharedInputs, TaskInputs};
+pub use turn::{Turn, Turns};
+pub(crate) use upload::{file_of, reference_of};
+pub use written::{Written, WrittenInParts, notes_file, redirected_to};
 
 /// A value of `--in` or `--data`: `PATH`, or `NAME=PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct InputFile(String);
+pub struct InputFile(String);
 
 impl InputFile {
-    pub(crate) fn is_for_each_task(&self) -> bool {
+    pub fn is_for_each_task(&self) -> bool {
         has_placeholder(&self.0)
     }
 
     /// The value as it was typed.
-    pub(crate) fn text_mut(&mut self) -> &mut String {
+    pub fn text_mut(&mut self) -> &mut String {
         &mut self.0
     }
 }
@@ -90,18 +93,18 @@ enum Form {
 
 /// The inputs of a job, after they were stored.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Stored {
+pub struct Stored {
     /// The field of the spec.
-    pub(crate) files_in: BTreeMap<String, FileRef>,
+    pub files_in: BTreeMap<String, FileRef>,
     /// The field `data` of the spec.
-    pub(crate) data: BTreeSet<String>,
+    pub data: BTreeSet<String>,
     project_files: usize,
     cached_listing: Option<cached_sync::CachedListing>,
 }
 
 impl Stored {
     /// Warns if the copies of the project for so many tasks will take longer than most work. `remedy` names an option.
-    pub(crate) fn warn_of_copies(&self, tasks: usize, remedy: &str) {
+    pub fn warn_of_copies(&self, tasks: usize, remedy: &str) {
         const MANY_FILES: usize = 200_000;
         const MANY_BYTES: u64 = 20 << 30;
         let bytes = self.files_in.get(PROJECT).map_or(0, |project| project.size) * tasks as u64;
@@ -118,7 +121,7 @@ impl Stored {
 
 /// The local files of `--in` and `--data`. All of them can be read and are within the limits.
 #[derive(Debug)]
-pub(crate) struct LocalInputs {
+pub struct LocalInputs {
     /// Each with its key in `files_in`.
     listings: Vec<(String, Form, Listing)>,
     /// The keys that belong to `--data`.
@@ -130,7 +133,7 @@ pub(crate) struct LocalInputs {
 impl LocalInputs {
     /// Lists the files. A path with `{}` stands for one file or directory for each of `tasks`. Relative paths begin at
     /// `base`, which is empty for the current directory.
-    pub(crate) fn scan(base: &Path, inputs: &[InputFile], data: &[InputFile], tasks: &[Task]) -> Result<Self, Failure> {
+    pub fn scan(base: &Path, inputs: &[InputFile], data: &[InputFile], tasks: &[Task]) -> Result<Self, Failure> {
         let places_of = |values: &[InputFile]| {
             places_of(base, &values.iter().map(|value| value.0.as_str()).collect::<Vec<_>>(), tasks)
         };
@@ -166,13 +169,13 @@ impl LocalInputs {
     }
 
     /// The paths that a project leaves to these inputs.
-    pub(crate) fn taken_out(&self) -> &TakenOut {
+    pub fn taken_out(&self) -> &TakenOut {
         &self.taken_out
     }
 
     /// Adds a program with a relative path, because the job starts in a directory of its own. Does nothing if there is no
     /// such file, or the job gets it anyway.
-    pub(crate) fn add_program(&mut self, base: &Path, program: &str, project: Option<&Project>) -> Result<(), Failure> {
+    pub fn add_program(&mut self, base: &Path, program: &str, project: Option<&Project>) -> Result<(), Failure> {
         let name = plain_path(program);
         if check_path("in", &name).is_ok()
             && base.join(&name).is_file()
@@ -190,7 +193,7 @@ impl LocalInputs {
     }
 
     /// Stores the files. Without a client, nothing is stored, and the result is the same.
-    pub(crate) async fn store(&self, client: Option<&Client>) -> Result<Stored, Failure> {
+    pub async fn store(&self, client: Option<&Client>) -> Result<Stored, Failure> {
         for (key, _, listing) in &self.listings {
             warn_of_entries(if self.data.contains(key) { "--data" } else { "--in" }, listing);
         }
@@ -214,11 +217,7 @@ impl LocalInputs {
     }
 
     /// Stores the files, and the project beside them. Repeats that if the removal of a job has freed a part meanwhile.
-    pub(crate) async fn store_with(
-        &self,
-        client: Option<&Client>,
-        project: Option<&Project>,
-    ) -> Result<Stored, Failure> {
+    pub async fn store_with(&self, client: Option<&Client>, project: Option<&Project>) -> Result<Stored, Failure> {
         let since = SystemTime::now();
         let stored = self.store_once(client, project).await?;
         if leases::are_whole(client, stored.files_in.values().copied().collect(), since).await? {
@@ -244,7 +243,7 @@ impl LocalInputs {
 }
 
 /// The numbers and inputs of the tasks in the field `array` of a spec. There are none if the field is absent.
-pub(crate) fn tasks_in(array: Option<&Array>) -> Result<Vec<Task>, Failure> {
+pub fn tasks_in(array: Option<&Array>) -> Result<Vec<Task>, Failure> {
     let Some(array) = array else { return Ok(Vec::new()) };
     let tasks = array.tasks().map_err(|invalid| Failure::usage(invalid.to_string()))?;
     Ok(tasks.into_iter().map(|(number, input)| (number, input.into_owned())).collect())

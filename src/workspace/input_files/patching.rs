@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::blob::Blob;
 use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 use flockwork_model::patch::{Base, MAX_SIGNED_PIECES};
 
 use super::upload::{ANSWER_TIMEOUT, PIECE_TIMEOUT, file_of};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
 
 /// The stored version of a source.
 pub(super) struct Earlier {

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::array::fill_text;
 use flockwork_model::file::{TOP, check_path, plain_path};
 
 use super::scan::identity;
-use crate::output::error::Failure;
 
 /// The number and the input of a task.
-pub(crate) type Task = (u32, String);
+pub type Task = (u32, String);
 
 /// A value of `--in`, with its name in the job and its local path.
 #[derive(Debug, Clone, PartialEq, Eq)]

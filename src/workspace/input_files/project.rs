@@ -19,6 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::{add_bar, note};
 use flockwork_model::file::{FileRef, TOP, listed, quoted_pattern};
 use flockwork_model::resources::Memory;
 use flockwork_model::stored::{Contents, MAX_TREE_FILES};
@@ -33,12 +36,9 @@ use super::secrets::SecretFilter;
 use super::sources::LocalFile;
 use super::written::{Notes, real_path, redirected_to, state_dir};
 use super::{of_option, send_tree, warn_of_entries};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::{add_bar, note};
 
 /// The key of the project in `files_in`.
-pub(crate) const PROJECT: &str = "./";
+pub const PROJECT: &str = "./";
 
 /// The largest project, in bytes. Each task gets a copy of it.
 const MAX_PROJECT_BYTES: u64 = 1 << 30;
@@ -53,18 +53,18 @@ const FETCHED: &str = "/fetched";
 const MAX_SCANS: usize = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProjectKind {
+pub enum ProjectKind {
     Plain,
     Synced,
 }
 
 impl ProjectKind {
     /// Takes the values of `--project` and `--sync`.
-    pub(crate) fn of_options(project: bool, sync: bool) -> Option<Self> {
+    pub fn of_options(project: bool, sync: bool) -> Option<Self> {
         if sync { Some(Self::Synced) } else { project.then_some(Self::Plain) }
     }
 
-    pub(crate) fn option(self) -> &'static str {
+    pub fn option(self) -> &'static str {
         match self {
             Self::Plain => "--project",
             Self::Synced => "--sync",
@@ -74,19 +74,19 @@ impl ProjectKind {
 
 /// The paths that the options of a command take out of its project.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct TakenOut {
+pub struct TakenOut {
     /// The paths at which the job gets other inputs.
-    pub(crate) inputs: BTreeSet<String>,
+    pub inputs: BTreeSet<String>,
     /// Local paths that the job does not need.
-    pub(crate) local: Vec<PathBuf>,
+    pub local: Vec<PathBuf>,
     /// The number of files in those inputs. For a flow, the highest number of one step.
-    pub(crate) files: usize,
+    pub files: usize,
     /// Whether the paths of the last submit from this directory are taken out again.
-    pub(crate) as_before: bool,
+    pub as_before: bool,
 }
 
 impl TakenOut {
-    pub(crate) fn add(&mut self, other: &Self) {
+    pub fn add(&mut self, other: &Self) {
         self.inputs.extend(other.inputs.iter().cloned());
         self.files = self.files.max(other.files);
         self.local.extend(other.local.iter().cloned());
@@ -95,7 +95,7 @@ impl TakenOut {
 
 /// The files of the current directory that will be sent.
 #[derive(Debug)]
-pub(crate) struct Project {
+pub struct Project {
     kind: ProjectKind,
     options: TakenOut,
     listed_at: SystemTime,
@@ -103,12 +103,12 @@ pub(crate) struct Project {
     notes: Option<Notes>,
     taken_out: BTreeSet<String>,
     /// Whether a job with this project has `--cache`.
-    pub(crate) is_cached: bool,
+    pub is_cached: bool,
 }
 
 impl Project {
     /// Lists the project, and checks its limits.
-    pub(crate) fn scan(kind: ProjectKind, taken_out: &TakenOut) -> Result<Self, Failure> {
+    pub fn scan(kind: ProjectKind, taken_out: &TakenOut) -> Result<Self, Failure> {
         let option = kind.option();
         if taken_out.inputs.contains(TOP) {
             return Err(Failure::usage(format!("{option} and --in would both fill the working directory"))
@@ -164,7 +164,7 @@ impl Project {
         Ok(Self { kind, options: options.clone(), listed_at, listing, notes, taken_out, is_cached: false })
     }
 
-    pub(crate) fn local_paths(&self) -> impl Iterator<Item = &Path> {
+    pub fn local_paths(&self) -> impl Iterator<Item = &Path> {
         self.listing.local_paths()
     }
 
@@ -174,7 +174,7 @@ impl Project {
 
     /// Keeps the messages from advising to send an environment of which the job gets a copy in another way. For the
     /// environments that uv and pixi build in the job, `prefix` is the project.
-    pub(crate) fn note_sent_environment(&mut self, prefix: &Path) {
+    pub fn note_sent_environment(&mut self, prefix: &Path) {
         let Some(prefix) = real_path(prefix) else { return };
         let prefixes = [prefix.join(".venv"), prefix.join(".pixi")];
         let is_sent = |dir: PathBuf| prefixes.iter().any(|prefix| prefix.starts_with(&dir));
@@ -217,7 +217,7 @@ impl Project {
     }
 
     /// Stores the files. Without a client, only computes their ids.
-    pub(crate) async fn store(&self, client: Option<&Client>) -> Result<StoredProject, Failure> {
+    pub async fn store(&self, client: Option<&Client>) -> Result<StoredProject, Failure> {
         warn_of_entries("--project", &self.listing);
         self.warn_once(client.is_none());
         let (contents, new) = super::store_files(client, &[&self.listing])
@@ -302,7 +302,7 @@ fn listing_spinner() -> ProgressBar {
 
 /// A project whose files are stored.
 #[derive(Debug)]
-pub(crate) struct StoredProject {
+pub struct StoredProject {
     contents: Contents,
     /// The stored directories, by the paths that they lack.
     variants: BTreeMap<BTreeSet<String>, FileRef>,
@@ -310,11 +310,7 @@ pub(crate) struct StoredProject {
 
 impl StoredProject {
     /// Stores the directory of the project, without the paths at which a job has other inputs.
-    pub(crate) async fn directory(
-        &mut self,
-        client: Option<&Client>,
-        without: &BTreeSet<String>,
-    ) -> Result<FileRef, Failure> {
+    pub async fn directory(&mut self, client: Option<&Client>, without: &BTreeSet<String>) -> Result<FileRef, Failure> {
         if let Some(stored) = self.variants.get(without) {
             return Ok(*stored);
         }

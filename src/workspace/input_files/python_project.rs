@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::output::error::Failure;
-use crate::output::render::note;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 
 /// Build tools that read the version of a package from `.git`.
 const VERSION_TOOLS: [&str; 3] = ["setuptools_scm", "setuptools-scm", "hatch-vcs"];

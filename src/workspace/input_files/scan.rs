@@ -12,6 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::file::{
     FileContent, MAX_DIRECTORY_FILES, MAX_FILE_BYTES, MODE_BITS, TOP, Tree, check_path, count_with_directories,
     is_within, link_destination,
@@ -22,8 +23,7 @@ use indicatif::ProgressBar;
 use super::ignore_rules::IgnoreRules;
 use super::secrets::SecretFilter;
 use super::sources::LocalFile;
-use crate::jobs::fetch::is_temporary_name;
-use crate::output::error::Failure;
+use super::temporary_names::is_temporary_name;
 
 /// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
 pub(super) const MAX_COUNTED_FILES: usize = MAX_TREE_FILES + 200_000;

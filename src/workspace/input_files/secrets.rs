@@ -25,7 +25,7 @@ use super::ledger::{Fact, Ledger};
 use super::written::Notes;
 use flockwork_io::file_version::FileVersion;
 
-/// The file explains each field. The Python package reads it too.
+/// The file explains each field. It is a link into the Python package, and `cargo package` stores a copy.
 #[derive(Debug, Deserialize)]
 pub(super) struct FileRules {
     pub(super) credentials: Vec<String>,
@@ -37,9 +37,8 @@ pub(super) struct FileRules {
     pub(super) always_suspicious: Vec<String>,
 }
 
-pub(super) static FILE_RULES: LazyLock<FileRules> = LazyLock::new(|| {
-    toml::from_str(include_str!("../../../../python/flockrun/file_rules.toml")).expect("the rules are a valid constant")
-});
+pub(super) static FILE_RULES: LazyLock<FileRules> =
+    LazyLock::new(|| toml::from_str(include_str!("file_rules.toml")).expect("the rules are a valid constant"));
 
 static PRIVATE_CONTENT: LazyLock<Regex> = LazyLock::new(|| {
     RegexBuilder::new(&FILE_RULES.private_contents.join("|"))

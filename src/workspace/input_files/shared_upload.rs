@@ -4,10 +4,9 @@ use std::fs::TryLockError;
 use std::path::Path;
 use std::time::Duration;
 
+use flockwork_client::output::bars::with_spinner;
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private;
-
-use crate::jobs::with_spinner;
 
 /// A smaller upload is over before a second question to the cluster would be answered.
 pub(super) const MIN_SHARED_BYTES: u64 = 256 << 10;

@@ -16,8 +16,8 @@ use flockwork_model::stored::{Contents, Pack, PackCutter, PackPlace, Packing};
 
 /// A local file that will be sent.
 #[derive(Debug)]
-pub(crate) struct LocalFile {
-    pub(crate) path: PathBuf,
+pub struct LocalFile {
+    pub path: PathBuf,
     pub(crate) size: u64,
     pub(crate) mode: u32,
     /// In nanoseconds since 1970.
@@ -29,7 +29,7 @@ pub(crate) struct LocalFile {
 }
 
 impl LocalFile {
-    pub(crate) fn new(path: PathBuf, found: &Metadata) -> Self {
+    pub fn new(path: PathBuf, found: &Metadata) -> Self {
         let modified = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
         // The mode of a pipe says nothing about its content.
         let mode = if found.is_file() { found.mode() } else { 0o644 };
@@ -61,17 +61,17 @@ type Named<'a> = (&'a String, &'a LocalFile);
 
 /// The content of one stored file.
 #[derive(Debug)]
-pub(crate) enum Source<'a> {
+pub enum Source<'a> {
     File(Named<'a>),
     Pack(Vec<Named<'a>>, Packing),
     Shard(Bytes),
 }
 
 /// The references and offsets of the files in a pack.
-pub(crate) type Packed = Vec<(FileRef, u32)>;
+pub type Packed = Vec<(FileRef, u32)>;
 
 impl<'a> Source<'a> {
-    pub(crate) fn all_of(files: &'a BTreeMap<String, LocalFile>, allows_fine_packs: bool) -> Vec<Self> {
+    pub fn all_of(files: &'a BTreeMap<String, LocalFile>, allows_fine_packs: bool) -> Vec<Self> {
         let Some(packing) = Packing::of(files.keys(), allows_fine_packs) else {
             return files.iter().map(Self::File).collect();
         };
@@ -124,7 +124,7 @@ impl<'a> Source<'a> {
     }
 
     /// Reads a pack or a shard.
-    pub(crate) fn read_whole(&self) -> io::Result<(Vec<u8>, Packed)> {
+    pub fn read_whole(&self) -> io::Result<(Vec<u8>, Packed)> {
         let Self::Pack(files, packing) = self else { return Ok((self.read(0, self.size())?, Vec::new())) };
         let mut pack = Pack::default();
         // A file such as a log may have grown since it was listed.
@@ -150,7 +150,7 @@ impl<'a> Source<'a> {
     }
 
     /// Adds the files to a directory, after this content was stored.
-    pub(crate) fn add_to(&self, contents: &mut Contents, stored: FileRef, packed: &Packed) {
+    pub fn add_to(&self, contents: &mut Contents, stored: FileRef, packed: &Packed) {
         for (at, (name, local)) in self.files().iter().enumerate() {
             let (file, offset) = packed.get(at).copied().unwrap_or((stored, 0));
             if let Self::Pack(_, packing) = self {

@@ -10,18 +10,18 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The order of several uploads.
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub struct Turns {
     free_bytes: Arc<Semaphore>,
     last: Option<CancellationToken>,
 }
 
 impl Turns {
     /// The window has the size of so many whole pieces.
-    pub(crate) fn new(pieces: usize) -> Self {
+    pub fn new(pieces: usize) -> Self {
         Self { free_bytes: Arc::new(Semaphore::new(pieces * PIECE_BYTES)), last: None }
     }
 
-    pub(crate) fn take(&mut self) -> Turn {
+    pub fn take(&mut self) -> Turn {
         let end = CancellationToken::new();
         Turn {
             free_bytes: Arc::clone(&self.free_bytes),
@@ -33,7 +33,7 @@ impl Turns {
 
 /// The place of one upload. The next upload sends when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub struct Turn {
     free_bytes: Arc<Semaphore>,
     earlier: Option<CancellationToken>,
     _end: DropGuard,

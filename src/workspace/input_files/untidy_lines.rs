@@ -5,12 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::printable;
 use flockwork_model::file::quoted_pattern;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::written::real_path;
-use crate::output::error::Failure;
-use crate::output::render::printable;
 
 const QUOTES: [char; 7] = ['"', '\'', '`', '“', '”', '‘', '’'];
 

@@ -14,22 +14,22 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::bars::progress_bar;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::warn;
 use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, PIECE_BYTES, listed};
 use flockwork_model::id::ObjectId;
 use flockwork_model::patch::MIN_PATCHED_BYTES;
 use flockwork_model::resources::Memory;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish};
 
 use super::hash_index::HashIndex;
 use super::patching::{Change, Earlier, find_earlier, store_piece};
 use super::shared_upload::{MIN_SHARED_BYTES, wait_for_turn};
 use super::sources::{Packed, Source, pieces_of};
 use super::turn::{Turn, Turns};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::add_bar;
-use crate::submit::warnings::warn;
 
 /// The number of pieces or files that are sent at the same time. With four, the nodes are idle while they sync.
 const MAX_PARALLEL_UPLOADS: usize = 8;
@@ -263,13 +263,6 @@ pub(crate) fn file_of(pieces: Vec<FileRef>) -> FileRef {
 /// The reference that the file will have when it is stored.
 pub(crate) fn reference_of(path: &Path) -> io::Result<FileRef> {
     pieces_of(path, &ProgressBar::hidden()).map(file_of)
-}
-
-/// Shows how much of `bytes` was sent or received.
-pub(crate) fn progress_bar(bytes: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{prefix}{wide_bar} {bytes} of {total_bytes}, {bytes_per_sec}")
-        .expect("the template is a valid constant");
-    add_bar(ProgressBar::new(bytes).with_style(style))
 }
 
 /// Returns a bar for one phase of an upload. It disappears when it is dropped.

@@ -16,11 +16,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::settings::state::user_folder;
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private::{self, Access};
 use flockwork_model::file::FileRef;
-
-use crate::settings::state::user_folder;
 
 /// The size of a file, and the time of its last change in seconds and nanoseconds.
 type Stamp = (u64, i64, i64);
@@ -31,7 +30,7 @@ pub(super) fn state_dir() -> Option<PathBuf> {
 }
 
 /// The path for notes of this kind about the current directory.
-pub(crate) fn notes_file(kind: &str) -> Option<PathBuf> {
+pub fn notes_file(kind: &str) -> Option<PathBuf> {
     Notes::of(&std::env::current_dir().ok()?)?.file(kind).ok()
 }
 
@@ -116,14 +115,14 @@ pub(super) fn real_path(path: &Path) -> Option<PathBuf> {
 }
 
 /// The regular file to which this process writes with a descriptor, such as 1 for standard output.
-pub(crate) fn redirected_to(descriptor: u8) -> Option<PathBuf> {
+pub fn redirected_to(descriptor: u8) -> Option<PathBuf> {
     fs::read_link(format!("/proc/self/fd/{descriptor}")).ok().filter(|path| path.is_absolute() && path.is_file())
 }
 
 /// Files that a command is about to write. When this value is dropped, the projects that contain them get a note.
 #[derive(Debug, Default)]
 #[must_use = "the files are noted when this value is dropped"]
-pub(crate) struct Written(Vec<(Notes, Vec<String>)>);
+pub struct Written(Vec<(Notes, Vec<String>)>);
 
 impl Written {
     /// Call this before the files are written.
@@ -134,7 +133,7 @@ impl Written {
     }
 
     /// The file to which the shell has redirected standard output, if there is one.
-    pub(crate) fn to_stdout() -> Self {
+    pub fn to_stdout() -> Self {
         Self::in_projects(redirected_to(1))
     }
 
@@ -157,7 +156,7 @@ impl Written {
 
 /// A [`Written`] to which a command adds paths many times. It reads and writes the notes of each project once.
 #[derive(Debug, Default)]
-pub(crate) struct WrittenInParts {
+pub struct WrittenInParts {
     written: Written,
     /// By the root of each project: its position in `written`, and the files of earlier commands.
     projects: BTreeMap<PathBuf, (usize, BTreeMap<String, Stamp>)>,
@@ -165,7 +164,7 @@ pub(crate) struct WrittenInParts {
 
 impl WrittenInParts {
     /// Call this before the files are written.
-    pub(crate) fn add(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
+    pub fn add(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
         let found = std::mem::take(&mut Written::in_projects(paths).0);
         for (notes, mut names) in found {
             let next = self.written.0.len();

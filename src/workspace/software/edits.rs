@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use data_encoding::HEXLOWER;
+use flockwork_client::output::error::Failure;
 use flockwork_model::spec::software::{Edits, RecordedFile};
 
 use super::conda::Conda;
 use super::python::{Distribution, as_in_record, sha256};
 use super::shell::{entries_of, modified, name_of, text_of};
-use crate::output::error::Failure;
 
 /// uv and virtualenv write these into each new environment, and so does a node.
 const OF_CREATORS: [&str; 3] = ["_virtualenv.pth", "_virtualenv.py", "flockwork.pth"];

@@ -181,13 +181,13 @@ impl Settings {
 }
 
 /// Whether a variable names an index.
-pub(crate) fn is_index_variable(name: &str) -> bool {
+pub fn is_index_variable(name: &str) -> bool {
     let names_index = name.ends_with("_INDEX") || name.ends_with("_INDEX_URL");
     (name.starts_with("UV_") || name.starts_with("PIP_")) && names_index && !name.contains("_NO_")
 }
 
 /// Returns the value of a variable without the logins of indexes, or `None` if it is only a login.
-pub(crate) fn without_index_logins(name: &str, value: &str) -> Option<String> {
+pub fn without_index_logins(name: &str, value: &str) -> Option<String> {
     if name.starts_with("UV_INDEX_") && (name.ends_with("_USERNAME") || name.ends_with("_PASSWORD")) {
         return None;
     }

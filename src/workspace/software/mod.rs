@@ -24,6 +24,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::note;
+use flockwork_client::session::Session;
 use flockwork_model::id::ObjectId;
 use flockwork_model::resources::Gpus;
 use flockwork_model::spec::software::{EDITS_DIR, MANIFEST_FILE, NETRC_SECRET, TOOLS_DIR};
@@ -31,20 +36,15 @@ use flockwork_model::spec::{Driver, Software, Spec};
 use flockwork_views::NodeView;
 use serde_json::{Value, json};
 
-pub(crate) use self::indexes::{is_index_variable, without_index_logins};
+pub use self::indexes::{is_index_variable, without_index_logins};
 use self::needs::Needs;
 use self::plan::{JobTraits, Plan};
 use self::shell::{Shell, is_executable};
 use super::input_files::{Bundle, Fact, Ledger, PROJECT};
-use crate::client::Client;
-use crate::json::spec_of;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::note;
-use crate::session::Session;
 
 /// The software of a job, after it was stored.
 #[derive(Debug, Clone)]
-pub(crate) struct SentSoftware {
+pub struct SentSoftware {
     software: Software,
     /// The directory of the environment. For tools alone, the current one.
     origin: PathBuf,
@@ -54,7 +54,7 @@ pub(crate) struct SentSoftware {
 }
 
 impl SentSoftware {
-    pub(crate) fn add_to(&self, spec: &mut Spec) {
+    pub fn add_to(&self, spec: &mut Spec) {
         spec.software = Some(Box::new(self.software.clone()));
         spec.command.drain(..self.launcher_words.min(spec.command.len()));
         if self.needs_netrc {
@@ -63,18 +63,18 @@ impl SentSoftware {
     }
 
     /// Whether the job finds this relative path in its environment.
-    pub(crate) fn has(&self, path: &str) -> bool {
+    pub fn has(&self, path: &str) -> bool {
         self.link.as_ref().is_some_and(|link| Path::new(path.trim_start_matches("./")).starts_with(link))
     }
 
-    pub(crate) fn origin(&self) -> &Path {
+    pub fn origin(&self) -> &Path {
         &self.origin
     }
 }
 
 /// Stores the software of the jobs of one command. Jobs with equal needs read it once.
 #[derive(Debug)]
-pub(crate) struct SoftwareSender {
+pub struct SoftwareSender {
     /// `None` for a dry run.
     client: Option<Client>,
     is_off: bool,
@@ -86,7 +86,7 @@ pub(crate) struct SoftwareSender {
 }
 
 /// Returns the real paths of the environments to which these local files belong.
-pub(crate) fn environments_among<'a>(files: impl Iterator<Item = &'a Path>) -> Vec<PathBuf> {
+pub fn environments_among<'a>(files: impl Iterator<Item = &'a Path>) -> Vec<PathBuf> {
     let prefix_of = |file: &Path| {
         let path = file.to_str()?;
         let prefix = path.strip_suffix("/pyvenv.cfg").or_else(|| path.strip_suffix("/conda-meta/history"))?;
@@ -97,19 +97,14 @@ pub(crate) fn environments_among<'a>(files: impl Iterator<Item = &'a Path>) -> V
 
 impl SoftwareSender {
     /// `is_off` is the value of `--node-software`. `inputs` are the [environments](environments_among) that must not travel again.
-    pub(crate) fn new(
-        session: &Session,
-        is_dry_run: bool,
-        is_off: bool,
-        inputs: Vec<PathBuf>,
-    ) -> Result<Self, Failure> {
+    pub fn new(session: &Session, is_dry_run: bool, is_off: bool, inputs: Vec<PathBuf>) -> Result<Self, Failure> {
         let client = if is_dry_run { None } else { Some(session.client()?) };
         let is_off = is_off || session.node_software.value;
         Ok(Self { client, is_off, shell: Shell::current(), inputs, nodes: None, sent: BTreeMap::new() })
     }
 
     /// Stores what the command of a job with the current directory needs.
-    pub(crate) async fn send_for(&mut self, spec: &Spec) -> Result<Option<SentSoftware>, Failure> {
+    pub async fn send_for(&mut self, spec: &Spec) -> Result<Option<SentSoftware>, Failure> {
         if self.is_off || spec.driver != Driver::Process {
             return Ok(None);
         }
@@ -130,7 +125,7 @@ impl SoftwareSender {
     }
 
     /// Stores the software for a retry, unless the stored directory `old` came from another environment than today's.
-    pub(crate) async fn send_successor(&mut self, spec: &Spec, old: ObjectId) -> Result<Option<Software>, Failure> {
+    pub async fn send_successor(&mut self, spec: &Spec, old: ObjectId) -> Result<Option<Software>, Failure> {
         let origin = Needs::of_command(&self.shell, &spec.command)?.prefix.unwrap_or_else(|| self.shell.dir.clone());
         if !Ledger::of(&origin).has(&Fact::Sent(old)) {
             return Ok(None);
@@ -139,7 +134,7 @@ impl SoftwareSender {
     }
 
     /// Adds its software to a spec from a file, if it has the current directory and names no software itself.
-    pub(crate) async fn add_to(&mut self, json: &mut Value) -> Result<(), Failure> {
+    pub async fn add_to(&mut self, json: &mut Value) -> Result<(), Failure> {
         if json["files_in"][PROJECT].is_null() || !json["software"].is_null() {
             return Ok(());
         }
@@ -247,7 +242,7 @@ async fn store(client: Option<&Client>, plan: &Plan, origin: &Path) -> Result<So
 
 /// `flockwork client-software`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct ClientSoftwareArgs {
+pub struct ClientSoftwareArgs {
     /// The interpreter whose environment travels [default: the active environment]
     #[arg(long, value_name = "PATH")]
     python: Option<PathBuf>,
@@ -263,7 +258,7 @@ pub(crate) struct ClientSoftwareArgs {
 }
 
 /// Stores an environment for the Python package, and prints the fields of a spec that name it.
-pub(crate) async fn client_software(session: &Session, args: &ClientSoftwareArgs) -> Outcome {
+pub async fn client_software(session: &Session, args: &ClientSoftwareArgs) -> Outcome {
     let mut sender = SoftwareSender::new(session, args.dry_run, false, Vec::new())?;
     let needs = match &args.python {
         Some(python) => Needs::of_interpreter(&sender.shell, python),

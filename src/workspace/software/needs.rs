@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::file::{check_path, plain_path};
 use flockwork_model::shell::{ShellKind, possible_commands, possible_words};
 
 use super::shell::{Shell, head_of, name_of, text_of};
-use crate::output::error::Failure;
 
 /// Later words of one command are data.
 const MAX_WORDS: usize = 200;

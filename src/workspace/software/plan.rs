@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::spec::is_credential;
 use flockwork_model::spec::software::{
     EDITS_DIR, Edits, Environment, Fingerprint, Manifest, PythonPackage, RecordedFile, TOOLS_DIR,
@@ -15,7 +16,6 @@ use super::indexes::{Indexes, read_lock};
 use super::needs::{Needs, is_conda_base};
 use super::python::{Distribution, Origin, site_packages};
 use super::shell::{Shell, entries_of, field_of, name_of, text_of};
-use crate::output::error::Failure;
 
 /// No index is asked for these. A script may import flockrun, so its modules travel as files.
 const OWN_PACKAGES: [&str; 3] = ["flockrun", "flockwork", "snakemake-executor-plugin-flockwork"];

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::submit::input_files::cache_dir_for;
+use crate::input_files::cache_dir_for;
 
 #[derive(Debug)]
 pub(super) struct Shell {

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::spec::software::Environment;
 
 use super::needs::Needs;
@@ -13,7 +14,6 @@ use super::plan::{JobTraits, Plan};
 use super::python::{Distribution, as_in_record, sha256};
 use super::shell::Shell;
 use super::without_index_logins;
-use crate::output::error::Failure;
 
 const SITE: &str = "project/.venv/lib/python3.11/site-packages";
 

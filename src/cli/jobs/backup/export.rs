@@ -8,15 +8,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, add_bar, note, printable};
+use flockwork_client::session::Session;
 use flockwork_io::private;
 use flockwork_model::export::{Entry, Reader, SIGNATURE};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::{Counts, Heading};
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, add_bar, note, printable};
-use crate::session::Session;
 
 /// `flockwork export`.
 #[derive(Debug, Clone, Args)]

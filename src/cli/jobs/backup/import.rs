@@ -14,6 +14,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::output::bars::progress_bar;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, note, now, printable, span};
+use flockwork_client::session::Session;
 use flockwork_model::daily_usage::MAX_PAGES;
 use flockwork_model::export::{Entry, ReadError, Reader, Writer};
 use flockwork_model::id::ObjectId;
@@ -24,11 +29,6 @@ use serde_json::{Value, json};
 
 use super::order::{Item, Order, Stage};
 use super::{Counts, Heading};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, note, now, printable, span};
-use crate::session::Session;
-use crate::submit::input_files::progress_bar;
 
 /// The size of the parts in which the file is checked.
 const READ_BYTES: usize = 1 << 20;

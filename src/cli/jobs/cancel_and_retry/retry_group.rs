@@ -1,18 +1,18 @@
 //! Retries the arrays of a long list as if they were one array. The new arrays are a group again.
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::work::Works;
+use flockwork_client::output::bars::with_spinner;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::session::Session;
+use flockwork_client::settings::state::ListPart;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_run::submit::long_lists::{announce, random_base};
+use flockwork_run::submit::send::accepted;
 use serde_json::{Value, json};
 
 use super::{RESUME_TIMEOUT, print_retried};
-use crate::client::Client;
-use crate::client::work::Works;
-use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind};
-use crate::session::Session;
-use crate::settings::state::ListPart;
-use crate::submit::long_lists::{announce, random_base};
-use crate::submit::send::accepted;
 
 /// The arrays that run again.
 #[derive(Debug)]

@@ -7,21 +7,20 @@ use std::fmt::Display;
 use std::path::Path;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::warn;
+use flockwork_client::session::Session;
 use flockwork_model::array::{COLUMN_PREFIX, fill_text, has_placeholder};
 use flockwork_model::file::{listed, plain_path};
 use flockwork_model::job::JobState;
+use flockwork_run::submit::ListOrigin;
 use flockwork_views::JobView;
+use flockwork_workspace::fetch::sync::SyncedDir;
+use flockwork_workspace::input_files::{InputFile, LocalInputs, PROJECT, Project, ProjectKind, TakenOut, tasks_in};
+use flockwork_workspace::software::SoftwareSender;
 use futures_util::future::join_all;
 use serde_json::Value;
-
-use crate::client::Client;
-use crate::jobs::fetch::sync::SyncedDir;
-use crate::output::error::Failure;
-use crate::session::Session;
-use crate::submit::ListOrigin;
-use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, ProjectKind, TakenOut, tasks_in};
-use crate::submit::software::SoftwareSender;
-use crate::submit::warnings::warn;
 
 /// The number of old jobs, and of the tasks of an array, that the command looks at.
 const MAX_SAMPLES: usize = 32;

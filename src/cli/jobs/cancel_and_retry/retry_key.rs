@@ -1,8 +1,8 @@
 //! `RetryKey` lets the user repeat a `retry` whose answer was lost, without running the job twice.
 
-use crate::client::random_key;
-use crate::output::error::{Failure, Kind};
-use crate::settings::state::StateFolder;
+use flockwork_client::http::random_key;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::settings::state::StateFolder;
 
 /// The idempotency key of one request. It is random, unless the last equal request got no answer.
 #[derive(Debug)]

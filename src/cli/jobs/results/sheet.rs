@@ -7,14 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use flockwork_client::jobs::tasks::Task;
+use flockwork_client::output::render::{OutputForm, Printer, printable};
 use flockwork_model::array::Row;
 use flockwork_model::id::ObjectId;
 use flockwork_views::short_id;
 use serde_json::Value;
 use serde_json::value::RawValue;
-
-use super::tasks::Task;
-use crate::output::render::{OutputForm, Printer, printable};
 
 /// The columns that every table has. The inputs follow the first one.
 const OWN_COLUMNS: [&str; 4] = ["task", "state", "reused", "seconds"];

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
 use percent_encoding::percent_decode_str;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use reqwest::{Certificate, Response, Url};
 use serde_json::Value;
 
 use super::TracesArgs;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
 
 /// How long the collector may take to answer, unless the environment sets another time.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -7,12 +7,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flockwork_client::output::render::now;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::time::Timestamp;
+use flockwork_run::pod::PodApi;
 use flockwork_views::{JobView, NodeView};
-
-use crate::output::render::now;
-use crate::pod::PodApi;
 
 /// Covers clocks that differ, and the time that the end of a job needs to reach the other nodes.
 const MARGIN: Duration = Duration::from_secs(120);

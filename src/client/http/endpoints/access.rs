@@ -8,25 +8,25 @@ use flockwork_model::time::duration;
 use flockwork_views::{InviteView, NewTokenView, RevokedView, SecretsView, TokensView};
 use serde_json::{Value, json};
 
-use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
-use crate::client::call::Call;
-use crate::client::request::encoded;
-use crate::client::{Client, Request};
+use crate::http::RetrySafety::{Freely, OnlyIfUnsent};
+use crate::http::call::Call;
+use crate::http::request::encoded;
+use crate::http::{Client, Request};
 
 impl Client {
-    pub(crate) fn create_invite(&self, valid_for: Option<Duration>) -> Call<'_, InviteView> {
+    pub fn create_invite(&self, valid_for: Option<Duration>) -> Call<'_, InviteView> {
         self.call(Request::post("/v1/invites", OnlyIfUnsent).optional("valid_for", valid_for.map(duration::format)))
     }
 
-    pub(crate) fn end_invites(&self) -> Call<'_, Value> {
+    pub fn end_invites(&self) -> Call<'_, Value> {
         self.call(Request::delete("/v1/invites", Freely))
     }
 
-    pub(crate) fn revoke_node(&self, node: NodeId) -> Call<'_, RevokedView> {
+    pub fn revoke_node(&self, node: NodeId) -> Call<'_, RevokedView> {
         self.call(Request::delete(format!("/v1/nodes/{node}/key"), Freely))
     }
 
-    pub(crate) fn create_token(
+    pub fn create_token(
         &self,
         name: &str,
         role: Option<Role>,
@@ -37,27 +37,27 @@ impl Client {
         self.call(request.optional("valid_for", valid_for.map(duration::format)).optional("os_user", os_user))
     }
 
-    pub(crate) fn tokens(&self) -> Call<'_, TokensView> {
+    pub fn tokens(&self) -> Call<'_, TokensView> {
         self.call(Request::get("/v1/tokens"))
     }
 
-    pub(crate) fn revoke_token(&self, name: &str, keep_jobs: bool) -> Call<'_, Value> {
+    pub fn revoke_token(&self, name: &str, keep_jobs: bool) -> Call<'_, Value> {
         self.call(Request::delete(format!("/v1/tokens/{}", encoded(name)), Freely).flag("keep_jobs", keep_jobs))
     }
 
-    pub(crate) fn revoke_own_token(&self) -> Call<'_, Value> {
+    pub fn revoke_own_token(&self) -> Call<'_, Value> {
         self.call(Request::delete("/v1/token", OnlyIfUnsent))
     }
 
-    pub(crate) fn set_secret(&self, name: &str, value: &str) -> Call<'_, Value> {
+    pub fn set_secret(&self, name: &str, value: &str) -> Call<'_, Value> {
         self.call(Request::post("/v1/secrets", Freely).json(&json!({"name": name, "value": value})))
     }
 
-    pub(crate) fn secrets(&self) -> Call<'_, SecretsView> {
+    pub fn secrets(&self) -> Call<'_, SecretsView> {
         self.call(Request::get("/v1/secrets"))
     }
 
-    pub(crate) fn remove_secret(&self, name: &str) -> Call<'_, Value> {
+    pub fn remove_secret(&self, name: &str) -> Call<'_, Value> {
         self.call(Request::delete(format!("/v1/secrets/{}", encoded(name)), Freely))
     }
 }

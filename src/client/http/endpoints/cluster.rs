@@ -10,44 +10,44 @@ use flockwork_views::{
 };
 use serde_json::{Value, json};
 
-use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
-use crate::client::call::{Call, RawAnswer};
-use crate::client::{Client, Request};
+use crate::http::RetrySafety::{Freely, OnlyIfUnsent};
+use crate::http::call::{Call, RawAnswer};
+use crate::http::{Client, Request};
 use crate::output::error::Failure;
 
 impl Client {
-    pub(crate) fn nodes(&self) -> Call<'_, NodesView> {
+    pub fn nodes(&self) -> Call<'_, NodesView> {
         self.call(Request::get("/v1/nodes"))
     }
 
     /// With `now`, the node stops its jobs instead of finishing them.
-    pub(crate) fn drain(&self, node: NodeId, now: bool) -> Call<'_, Value> {
+    pub fn drain(&self, node: NodeId, now: bool) -> Call<'_, Value> {
         self.call(Request::post(format!("/v1/nodes/{node}/drain"), Freely).flag("now", now))
     }
 
-    pub(crate) fn drain_progress(&self, node: NodeId) -> Call<'_, DrainView> {
+    pub fn drain_progress(&self, node: NodeId) -> Call<'_, DrainView> {
         self.call(Request::get(format!("/v1/nodes/{node}/drain")))
     }
 
-    pub(crate) fn undrain(&self, node: NodeId) -> Call<'_, Value> {
+    pub fn undrain(&self, node: NodeId) -> Call<'_, Value> {
         self.call(Request::delete(format!("/v1/nodes/{node}/drain"), Freely))
     }
 
-    pub(crate) fn impact(&self, node: NodeId) -> Call<'_, ImpactView> {
+    pub fn impact(&self, node: NodeId) -> Call<'_, ImpactView> {
         self.call(Request::get(format!("/v1/nodes/{node}/impact")))
     }
 
-    pub(crate) fn forget(&self, node: NodeId) -> Call<'_, Value> {
+    pub fn forget(&self, node: NodeId) -> Call<'_, Value> {
         self.call(Request::delete(format!("/v1/nodes/{node}"), OnlyIfUnsent))
     }
 
-    pub(crate) fn restart(&self, node: NodeId, order: &RestartOrder) -> Call<'_, RestartState> {
+    pub fn restart(&self, node: NodeId, order: &RestartOrder) -> Call<'_, RestartState> {
         self.call(Request::post(format!("/v1/nodes/{node}/restart"), Freely).json(&json!(order)))
     }
 
     /// A node counts as removable after it has been `idle` for so long.
     /// `min_nodes` is the number of nodes that the caller keeps, or `None` if it only looks.
-    pub(crate) async fn autoscale(
+    pub async fn autoscale(
         &self,
         idle: Duration,
         new_nodes_have_gpus: bool,
@@ -58,36 +58,36 @@ impl Client {
         self.call(request.optional("min", min_nodes).flag("preview", min_nodes.is_none())).raw().await
     }
 
-    pub(crate) fn summary(&self) -> Call<'_, SummaryView> {
+    pub fn summary(&self) -> Call<'_, SummaryView> {
         self.call(Request::get("/v1/summary"))
     }
 
-    pub(crate) fn convergence(&self) -> Call<'_, ConvergenceView> {
+    pub fn convergence(&self) -> Call<'_, ConvergenceView> {
         self.call(Request::get("/debug/convergence"))
     }
 
-    pub(crate) fn copies(&self, job: &str) -> Call<'_, CopiesView> {
+    pub fn copies(&self, job: &str) -> Call<'_, CopiesView> {
         self.call(Request::get(format!("/debug/jobs/{job}")))
     }
 
-    pub(crate) fn ring(&self) -> Call<'_, RingView> {
+    pub fn ring(&self) -> Call<'_, RingView> {
         self.call(Request::get("/debug/ring"))
     }
 
-    pub(crate) fn membership(&self) -> Call<'_, MembersView> {
+    pub fn membership(&self) -> Call<'_, MembersView> {
         self.call(Request::get("/debug/members"))
     }
 
-    pub(crate) fn merges(&self) -> Call<'_, MergesView> {
+    pub fn merges(&self) -> Call<'_, MergesView> {
         self.call(Request::get("/debug/merges"))
     }
 
     /// The plan stays JSON, because it goes back to a node that refuses the fields of other versions.
-    pub(crate) fn faults(&self) -> Call<'_, Value> {
+    pub fn faults(&self) -> Call<'_, Value> {
         self.call(Request::get("/debug/faults"))
     }
 
-    pub(crate) fn set_faults(&self, plan: &Value) -> Call<'_, Value> {
+    pub fn set_faults(&self, plan: &Value) -> Call<'_, Value> {
         self.call(Request::post("/debug/faults", Freely).json(plan))
     }
 }

@@ -17,14 +17,14 @@ use flockwork_views::{
 use indicatif::ProgressBar;
 use serde_json::json;
 
-use crate::client::RetrySafety::Freely;
-use crate::client::call::{Call, Download};
-use crate::client::request::encoded;
-use crate::client::{Client, Request};
+use crate::http::RetrySafety::Freely;
+use crate::http::call::{Call, Download};
+use crate::http::request::encoded;
+use crate::http::{Client, Request};
 
 /// Which files of a job are meant.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum FileVersion {
+pub enum FileVersion {
     /// Those that the job has left, or had left at the end of this attempt.
     Stored {
         attempt: Option<u32>,
@@ -38,23 +38,23 @@ pub(crate) enum FileVersion {
 
 /// Which part of a job's output is meant. By default, that is all output of the newest attempt so far.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct LogQuery<'a> {
-    pub(crate) follow: bool,
-    pub(crate) stream: Option<Stream>,
+pub struct LogQuery<'a> {
+    pub follow: bool,
+    pub stream: Option<Stream>,
     /// A number, or `all`.
-    pub(crate) attempt: Option<&'a str>,
-    pub(crate) last_bytes: Option<usize>,
+    pub attempt: Option<&'a str>,
+    pub last_bytes: Option<usize>,
     /// Whether the last line should say if no node has the job's directory.
-    pub(crate) checks_cwd: bool,
+    pub checks_cwd: bool,
 }
 
 impl Client {
     /// Returns the same client, whose uploads ask for this lease.
-    pub(crate) fn with_lease(self, lease: Option<Duration>) -> Self {
+    pub fn with_lease(self, lease: Option<Duration>) -> Self {
         Self { lease, ..self }
     }
 
-    pub(crate) fn lease(&self) -> Option<Duration> {
+    pub fn lease(&self) -> Option<Duration> {
         self.lease
     }
 
@@ -66,55 +66,55 @@ impl Client {
         }
     }
 
-    pub(crate) fn renew_lease(&self, file: ObjectId) -> Call<'_, FileRef> {
+    pub fn renew_lease(&self, file: ObjectId) -> Call<'_, FileRef> {
         self.call(self.upload_request(&format!("/v1/files/{file}/lease"))).patient()
     }
 
-    pub(crate) fn release_file(&self, file: ObjectId) -> Call<'_, ()> {
+    pub fn release_file(&self, file: ObjectId) -> Call<'_, ()> {
         self.call(Request::delete(format!("/v1/files/{file}/lease"), Freely))
     }
 
-    pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
+    pub fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
         self.call(self.upload_request("/v1/files").bytes(bytes).moving_file()).patient()
     }
 
     /// Stores the piece that `patch` makes from the stored file `base`.
-    pub(crate) fn store_patch(&self, base: ObjectId, patch: Vec<u8>) -> Call<'_, FileRef> {
+    pub fn store_patch(&self, base: ObjectId, patch: Vec<u8>) -> Call<'_, FileRef> {
         self.call(self.upload_request("/v1/files").query("base", base).bytes(patch).moving_file()).patient()
     }
 
-    pub(crate) fn signatures(&self, pieces: &[ObjectId]) -> Call<'_, Signatures> {
+    pub fn signatures(&self, pieces: &[ObjectId]) -> Call<'_, Signatures> {
         self.call(Request::post("/v1/pieces/signatures", Freely).uploading().json(&json!({"pieces": pieces})))
     }
 
     /// A stored file as patches for a local one.
-    pub(crate) fn patches(&self, file: ObjectId, base: &Signatures) -> Download<'_> {
+    pub fn patches(&self, file: ObjectId, base: &Signatures) -> Download<'_> {
         let request = Request::post(format!("/v1/files/{file}/patches"), Freely).json(&json!(base));
         self.download(request.header("Accept-Encoding", flockwork_io::compression::ZSTD))
     }
 
     /// `bar` counts the bytes that were sent.
-    pub(crate) fn store_file(&self, path: &Path, bar: ProgressBar) -> Call<'_, FileRef> {
+    pub fn store_file(&self, path: &Path, bar: ProgressBar) -> Call<'_, FileRef> {
         self.call(self.upload_request("/v1/files").file(path, bar))
     }
 
-    pub(crate) fn store_directory(&self, directory: &DirectoryBody) -> Call<'_, FileRef> {
+    pub fn store_directory(&self, directory: &DirectoryBody) -> Call<'_, FileRef> {
         self.call(self.upload_request("/v1/directories").json_without_jobs(directory)).patient()
     }
 
-    pub(crate) fn missing_pieces(&self, pieces: &[ObjectId]) -> Call<'_, MissingView> {
+    pub fn missing_pieces(&self, pieces: &[ObjectId]) -> Call<'_, MissingView> {
         self.call(self.upload_request("/v1/pieces/missing").json(&json!({"pieces": pieces})))
     }
 
-    pub(crate) fn join_pieces(&self, pieces: &[ObjectId]) -> Call<'_, FileRef> {
+    pub fn join_pieces(&self, pieces: &[ObjectId]) -> Call<'_, FileRef> {
         self.call(self.upload_request("/v1/pieces/join").json(&json!({"pieces": pieces}))).patient()
     }
 
-    pub(crate) fn stored_file(&self, file: ObjectId) -> Download<'_> {
+    pub fn stored_file(&self, file: ObjectId) -> Download<'_> {
         self.download(Request::get(format!("/v1/files/{file}")))
     }
 
-    pub(crate) fn files(&self, job: ObjectId, version: FileVersion) -> Call<'_, FilesView> {
+    pub fn files(&self, job: ObjectId, version: FileVersion) -> Call<'_, FilesView> {
         let request = Request::get(format!("/v1/jobs/{job}/files")).header(PACKS_HEADER, 1).with_long_answer();
         self.call(match version {
             FileVersion::Stored { attempt } => request.optional("attempt", attempt),
@@ -124,68 +124,63 @@ impl Client {
         })
     }
 
-    pub(crate) fn file(&self, job: ObjectId, path: &str, attempt: Option<u32>) -> Download<'_> {
+    pub fn file(&self, job: ObjectId, path: &str, attempt: Option<u32>) -> Download<'_> {
         self.download(file_request(job, path).optional("attempt", attempt))
     }
 
     /// The whole pack that contains this file.
-    pub(crate) fn pack(&self, job: ObjectId, path: &str, attempt: Option<u32>) -> Download<'_> {
+    pub fn pack(&self, job: ObjectId, path: &str, attempt: Option<u32>) -> Download<'_> {
         self.download(file_request(job, path).optional("attempt", attempt).flag("pack", true))
     }
 
     /// A file that only the node of the job has.
-    pub(crate) fn unstored_file(&self, job: ObjectId, path: &str) -> Download<'_> {
+    pub fn unstored_file(&self, job: ObjectId, path: &str) -> Download<'_> {
         self.download(file_request(job, path).flag("unstored", true))
     }
 
-    pub(crate) fn checkpoint(&self, job: ObjectId) -> Download<'_> {
+    pub fn checkpoint(&self, job: ObjectId) -> Download<'_> {
         self.download(Request::get(format!("/v1/jobs/{job}/checkpoint")))
     }
 
-    pub(crate) fn result(&self, job: ObjectId) -> Download<'_> {
+    pub fn result(&self, job: ObjectId) -> Download<'_> {
         self.download(Request::get(Self::result_path(job)))
     }
 
     /// For messages to users, because no command prints a large result.
-    pub(crate) fn result_path(job: impl Display) -> String {
+    pub fn result_path(job: impl Display) -> String {
         format!("/v1/jobs/{job}/result")
     }
 
     /// The keys are the ids of those jobs that have or are retries.
-    pub(crate) fn retries(&self, jobs: &[ObjectId]) -> Call<'_, BTreeMap<String, RetriedView>> {
+    pub fn retries(&self, jobs: &[ObjectId]) -> Call<'_, BTreeMap<String, RetriedView>> {
         self.call(request_for_many("/v1/retries", jobs))
     }
 
-    pub(crate) fn rows(&self, array: ObjectId) -> Call<'_, RowsView> {
+    pub fn rows(&self, array: ObjectId) -> Call<'_, RowsView> {
         self.call(Request::get(format!("/v1/jobs/{array}/rows")).with_long_answer())
     }
 
-    pub(crate) fn results(&self, jobs: &[ObjectId]) -> Call<'_, ResultsView> {
+    pub fn results(&self, jobs: &[ObjectId]) -> Call<'_, ResultsView> {
         self.call(request_for_many("/v1/results", jobs))
     }
 
-    pub(crate) fn short_logs(
-        &self,
-        jobs: &[ObjectId],
-        stream: Option<Stream>,
-        attempt: Option<&str>,
-    ) -> Call<'_, LogsView> {
+    pub fn short_logs(&self, jobs: &[ObjectId], stream: Option<Stream>, attempt: Option<&str>) -> Call<'_, LogsView> {
         self.call(
             request_for_many("/v1/logs", jobs).optional("stream", stream.map(Word::Known)).optional("attempt", attempt),
         )
     }
 
     /// The last line of each output has its job, if that has succeeded.
-    pub(crate) fn short_logs_with_jobs(&self, jobs: &[ObjectId]) -> Call<'_, LogsView> {
+    pub fn short_logs_with_jobs(&self, jobs: &[ObjectId]) -> Call<'_, LogsView> {
         self.call(request_for_many("/v1/logs", jobs).header(WITH_JOB_HEADER, 1))
     }
 
-    pub(crate) fn file_lists(&self, jobs: &[ObjectId], with_contents: bool) -> Call<'_, FileListsView> {
+    pub fn file_lists(&self, jobs: &[ObjectId], with_contents: bool) -> Call<'_, FileListsView> {
         self.call(request_for_many("/v1/file-lists", jobs).flag("contents", with_contents))
     }
 
     /// Each line is a [`LogLine`](flockwork_views::LogLine).
-    pub(crate) fn log_lines(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
+    pub fn log_lines(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
         let mut request = log_request(job, query).accept("application/x-ndjson");
         if query.checks_cwd {
             request = request.header(CHECK_CWD_HEADER, true);
@@ -193,11 +188,11 @@ impl Client {
         self.download(if query.follow { request.header(WITH_JOB_HEADER, 1) } else { request })
     }
 
-    pub(crate) fn log_text(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
+    pub fn log_text(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
         self.download(log_request(job, query).accept("text/plain"))
     }
 
-    pub(crate) fn remove_files(&self, job: &str) -> Call<'_, RemovalView> {
+    pub fn remove_files(&self, job: &str) -> Call<'_, RemovalView> {
         self.call(Request::delete(format!("/v1/jobs/{job}/files"), Freely))
     }
 
@@ -205,15 +200,15 @@ impl Client {
         self.call(Request::post(format!("/v1/jobs/{job}/collect"), Freely))
     }
 
-    pub(crate) fn disks(&self) -> Call<'_, SpaceView> {
+    pub fn disks(&self) -> Call<'_, SpaceView> {
         self.call(Request::get("/v1/disks"))
     }
 
-    pub(crate) fn export(&self) -> Download<'_> {
+    pub fn export(&self) -> Download<'_> {
         self.download(Request::get("/v1/export").accept("application/octet-stream"))
     }
 
-    pub(crate) fn import(&self, entries: Vec<u8>) -> Call<'_, BulkView> {
+    pub fn import(&self, entries: Vec<u8>) -> Call<'_, BulkView> {
         self.call(Request::post("/v1/import", Freely).bytes(entries))
     }
 }

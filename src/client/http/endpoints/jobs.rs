@@ -4,7 +4,8 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, SUBMITTED_FROM_HEADER};
+use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, SUBMITTED_FROM_HEADER, SubmittedFrom};
+use flockwork_model::time::duration;
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use flockwork_views::{
     BulkView, CHECK_CWD_HEADER, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView,
@@ -13,67 +14,65 @@ use flockwork_views::{
 use reqwest::header::HeaderValue;
 use serde::Serialize;
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
 
-use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
-use crate::client::call::{Call, Download};
-use crate::client::{Client, Request};
+use crate::http::RetrySafety::{Freely, OnlyIfUnsent};
+use crate::http::call::{Call, Download};
+use crate::http::{Client, Request};
 use crate::settings::os_user;
 use crate::settings::state::enclosing_job;
-use crate::submit::submitted_from;
+
+/// Where this command runs. A submit sets it, and requests before that have no origin.
+pub static SUBMITTED_FROM: OnceCell<Option<SubmittedFrom>> = OnceCell::const_new();
 
 /// How long a node may take to answer a request that can be about many jobs.
 const BULK_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Client {
     /// The spec or the call needs a key, because the request may be sent twice.
-    pub(crate) fn submit(&self, spec: &Value) -> Call<'_, SubmittedView> {
+    pub fn submit(&self, spec: &Value) -> Call<'_, SubmittedView> {
         self.call(submit_request(spec))
     }
 
     /// Like [`submit`](Self::submit), for jobs that start in the current directory. If it `is_required`, the
     /// request is refused if no node has it.
-    pub(crate) fn submit_from<T>(&self, specs: &Value, origin: &CwdOrigin, is_required: bool) -> Call<'_, T> {
+    pub fn submit_from<T>(&self, specs: &Value, origin: &CwdOrigin, is_required: bool) -> Call<'_, T> {
         let request = with_json_header(submit_request(specs), CWD_ORIGIN_HEADER, Some(origin));
         self.call(if is_required { request.header(CHECK_CWD_HEADER, true) } else { request })
     }
 
     /// `specs` is a list, in which each spec has a key.
-    pub(crate) fn submit_many(&self, specs: &Value) -> Call<'_, BulkView> {
+    pub fn submit_many(&self, specs: &Value) -> Call<'_, BulkView> {
         self.call(submit_request(specs))
     }
 
-    pub(crate) fn job(&self, job: impl Display) -> Call<'_, JobView> {
+    pub fn job(&self, job: impl Display) -> Call<'_, JobView> {
         self.call(Request::get(format!("/v1/jobs/{job}")))
     }
 
     /// Like [`job`](Self::job), but refused if no node has the job's directory.
-    pub(in crate::client) fn job_checking_cwd(&self, job: impl Display) -> Call<'_, JobView> {
+    pub(crate) fn job_checking_cwd(&self, job: impl Display) -> Call<'_, JobView> {
         self.call(Request::get(format!("/v1/jobs/{job}")).header(CHECK_CWD_HEADER, true))
     }
 
     /// One long poll: the node answers at the end of the job, or after `timeout`.
-    pub(in crate::client) fn poll_job(&self, job: ObjectId, timeout: Duration) -> Call<'_, JobView> {
+    pub(crate) fn poll_job(&self, job: ObjectId, timeout: Duration) -> Call<'_, JobView> {
         self.call(Request::get(format!("/v1/jobs/{job}/wait")).query("timeout", timeout.as_secs_f64()))
     }
 
-    pub(crate) fn explain(&self, job: impl Display) -> Call<'_, ExplanationView> {
+    pub fn explain(&self, job: impl Display) -> Call<'_, ExplanationView> {
         self.call(Request::get(format!("/v1/jobs/{job}/explain")))
     }
 
-    pub(crate) fn locate(&self, job: impl Display) -> Call<'_, Value> {
+    pub fn locate(&self, job: impl Display) -> Call<'_, Value> {
         self.call(Request::get(format!("/v1/jobs/{job}/where")))
     }
 
-    pub(crate) fn cancel(&self, job: impl Display, reason: Option<&str>) -> Call<'_, JobView> {
+    pub fn cancel(&self, job: impl Display, reason: Option<&str>) -> Call<'_, JobView> {
         self.call(Request::delete(format!("/v1/jobs/{job}"), Freely).optional("reason", reason))
     }
 
-    pub(crate) fn cancel_many(
-        &self,
-        jobs: &[String],
-        reason: Option<&str>,
-        skip_running: bool,
-    ) -> Call<'_, CancelledView> {
+    pub fn cancel_many(&self, jobs: &[String], reason: Option<&str>, skip_running: bool) -> Call<'_, CancelledView> {
         let mut body = json!({"jobs": jobs, "reason": reason});
         if skip_running {
             body["skip_running"] = true.into();
@@ -81,55 +80,55 @@ impl Client {
         self.call(Request::post("/v1/jobs/cancel", Freely).json(&body)).within(BULK_TIMEOUT)
     }
 
-    pub(crate) fn retry(&self, job: impl Display, key: &str) -> Call<'_, SubmittedView> {
+    pub fn retry(&self, job: impl Display, key: &str) -> Call<'_, SubmittedView> {
         self.call(from_here(Request::post(format!("/v1/jobs/{job}/retry"), Freely))).with_key(key).patient()
     }
 
     /// `body` has the jobs, and the changes for all of them. With one key, each job is retried only once.
-    pub(crate) fn retry_many(&self, body: &Value, key: &str) -> Call<'_, BulkView> {
+    pub fn retry_many(&self, body: &Value, key: &str) -> Call<'_, BulkView> {
         self.call(from_here(Request::post("/v1/jobs/retry", Freely)).json(body)).with_key(key).patient()
     }
 
-    pub(crate) fn update(&self, job: impl Display, values: &Value) -> Call<'_, JobView> {
+    pub fn update(&self, job: impl Display, values: &Value) -> Call<'_, JobView> {
         self.call(Request::post(format!("/v1/jobs/{job}/update"), Freely).json(values))
     }
 
-    pub(crate) fn set_paused(&self, job: impl Display, is_paused: bool) -> Call<'_, JobView> {
+    pub fn set_paused(&self, job: impl Display, is_paused: bool) -> Call<'_, JobView> {
         self.call(Request::post(format!("/v1/jobs/{job}/{}", if is_paused { "pause" } else { "resume" }), Freely))
     }
 
     /// Starts a run of a schedule, and returns the run. A repeated request would start a second one.
-    pub(crate) fn trigger(&self, schedule: impl Display) -> Call<'_, JobView> {
+    pub fn trigger(&self, schedule: impl Display) -> Call<'_, JobView> {
         self.call(Request::post(format!("/v1/jobs/{schedule}/trigger"), OnlyIfUnsent))
     }
 
     /// Ends a schedule after its present runs.
-    pub(crate) fn retire(&self, schedule: ObjectId, reason: &str) -> Call<'_, Value> {
+    pub fn retire(&self, schedule: ObjectId, reason: &str) -> Call<'_, Value> {
         self.call(Request::post(format!("/v1/jobs/{schedule}/retire"), Freely).query("reason", reason))
     }
 
-    pub(crate) fn queues(&self) -> Call<'_, QueuesView> {
+    pub fn queues(&self) -> Call<'_, QueuesView> {
         self.call(Request::get("/v1/queues"))
     }
 
-    pub(crate) fn usage(&self, period: Duration) -> Call<'_, UsageHistoryView> {
+    pub fn usage(&self, period: Duration) -> Call<'_, UsageHistoryView> {
         self.call(Request::get("/v1/usage").query("since", format!("{}ms", period.as_millis())))
     }
 
-    pub(crate) fn shares(&self) -> Call<'_, SharesView> {
+    pub fn shares(&self) -> Call<'_, SharesView> {
         self.call(Request::get("/v1/shares"))
     }
 
-    pub(crate) fn top(&self, job: Option<ObjectId>, node: Option<&str>) -> Call<'_, TopView> {
+    pub fn top(&self, job: Option<ObjectId>, node: Option<&str>) -> Call<'_, TopView> {
         self.call(Request::get("/v1/top").optional("job", job).optional("node", node))
     }
 
-    pub(crate) fn services(&self, name: Option<&str>) -> Call<'_, ServicesView> {
+    pub fn services(&self, name: Option<&str>) -> Call<'_, ServicesView> {
         self.call(services_request(name))
     }
 
     /// Each line is a [`ServicesView`].
-    pub(crate) fn follow_services(&self, name: Option<&str>) -> Download<'_> {
+    pub fn follow_services(&self, name: Option<&str>) -> Download<'_> {
         self.download(services_request(name).flag("follow", true))
     }
 }
@@ -159,7 +158,7 @@ fn submit_request(body: &Value) -> Request {
 }
 
 fn from_here(request: Request) -> Request {
-    with_json_header(request, SUBMITTED_FROM_HEADER, submitted_from::known())
+    with_json_header(request, SUBMITTED_FROM_HEADER, SUBMITTED_FROM.get().and_then(Option::as_ref))
 }
 
 fn with_json_header(request: Request, name: &'static str, value: Option<&impl Serialize>) -> Request {
@@ -173,4 +172,9 @@ fn services_request(name: Option<&str>) -> Request {
         Some(name) => Request::get(format!("/v1/services/{name}")),
         None => Request::get("/v1/services"),
     }
+}
+
+/// Returns a time limit as the HTTP interface takes it.
+pub fn limit_as_json(limit: Option<Duration>) -> Value {
+    limit.map(duration::format).into()
 }

@@ -7,6 +7,6 @@
 mod access;
 mod cluster;
 mod files;
-mod jobs;
+pub mod jobs;
 
-pub(crate) use self::files::{FileVersion, LogQuery};
+pub use self::files::{FileVersion, LogQuery};

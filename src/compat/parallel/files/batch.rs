@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::file::{PIECE_BYTES, is_within};
+use flockwork_workspace::input_files::{SharedInputs, TaskInputs};
 
 use super::columns::MAX_COLUMNS;
 use super::paths::FilePath;
-use crate::compat::parallel::input::TaskInput;
-use crate::output::error::Failure;
-use crate::submit::input_files::{SharedInputs, TaskInputs};
+use crate::parallel::input::TaskInput;
 
 /// A task waits for about so many bytes of other tasks.
 pub(super) const BATCH_BYTES: u64 = PIECE_BYTES as u64;

@@ -7,16 +7,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
 use flockwork_model::file::FileRef;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::uploads::{SENT_PIECES, on_thread};
-use crate::client::Client;
-use crate::compat::parallel::input::TaskInput;
-use crate::compat::parallel::queue::{InputQueue, InputSender};
-use crate::compat::parallel::specs::MAX_BLOCK_BYTES_IN_SPEC;
-use crate::output::error::Failure;
+use crate::parallel::input::TaskInput;
+use crate::parallel::queue::{InputQueue, InputSender};
+use crate::parallel::specs::MAX_BLOCK_BYTES_IN_SPEC;
 
 /// The size of the blocks that wait for their submit. A larger block waits alone.
 const WINDOW_BYTES: usize = 32 << 20;
@@ -33,7 +33,7 @@ pub(crate) struct BlockUpload {
 }
 
 /// Returns a queue in which the inputs arrive when their blocks are stored.
-pub(in crate::compat::parallel) fn start(inputs: InputQueue, client: Arc<Client>) -> InputQueue {
+pub(in crate::parallel) fn start(inputs: InputQueue, client: Arc<Client>) -> InputQueue {
     let (stored, queue) = InputQueue::channel(false);
     let sender = stored.clone();
     let passing = on_thread(async move || pass_on(inputs, &client, &sender).await);

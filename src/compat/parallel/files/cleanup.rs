@@ -11,18 +11,17 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::PathBuf;
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::{joined, note, warn};
 use flockwork_io::written;
 use flockwork_model::id::ObjectId;
 use futures_util::stream::{self, StreamExt};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::batch::BATCH_BYTES;
-use crate::client::Client;
-use crate::client::watcher::wait_once;
-use crate::compat::parallel::journal::{Journal, Line};
-use crate::output::error::{Failure, Kind};
-use crate::output::render::{joined, note};
-use crate::submit::warnings::warn;
+use crate::parallel::journal::{Journal, Line};
 
 const MAX_REMOVALS_AT_ONCE: usize = 16;
 
@@ -30,7 +29,7 @@ const MAX_REMOVALS_AT_ONCE: usize = 16;
 const MIN_SINGLE_BYTES: u64 = 16 << 10;
 
 #[derive(Debug)]
-pub(in crate::compat::parallel) enum Event {
+pub(in crate::parallel) enum Event {
     /// `tasks` have not arrived yet. The array keeps its inputs stored until the task `kept_until` is submitted.
     Submitted { array: ObjectId, tasks: Vec<u32>, kept_until: u32 },
     /// An earlier command has submitted the array, and so many of its tasks have not arrived.
@@ -135,7 +134,7 @@ impl Cleanup {
 ///
 /// # Errors
 /// The output cannot be synced. Nothing is removed from then on.
-pub(in crate::compat::parallel) async fn run(
+pub(in crate::parallel) async fn run(
     client: &Client,
     mut events: UnboundedReceiver<Event>,
     common_outputs: Vec<PathBuf>,

@@ -4,13 +4,13 @@
 
 use std::sync::Arc;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
 use flockwork_model::array::{Row, column_placeholder};
 use flockwork_model::file::TOP;
 use flockwork_model::spec::Spec;
 
-use crate::client::Client;
-use crate::compat::parallel::task::Task;
-use crate::output::error::Failure;
+use crate::parallel::task::Task;
 
 /// The most columns for the inputs of a task, and for its outputs. So many paths fit into `files_out`.
 ///
@@ -21,29 +21,25 @@ const COMMAND: &str = "command";
 const ENDING: &str = "ending";
 
 /// Returns the text that a node replaces by the command of this task.
-pub(in crate::compat::parallel) fn command_placeholder(task: &Task) -> String {
+pub(in crate::parallel) fn command_placeholder(task: &Task) -> String {
     if task.has_files() { column_placeholder(COMMAND) } else { "{}".to_owned() }
 }
 
 /// Returns the line of a task that has files.
-pub(in crate::compat::parallel) fn row_of(task: &Task) -> String {
+pub(in crate::parallel) fn row_of(task: &Task) -> String {
     let cells = [input_cells(task), output_cells(task)].concat();
     let cells = cells.iter().map(|(column, text)| (column.as_str(), *text));
     Row::line_of([(COMMAND, task.command.as_str())].into_iter().chain(cells))
 }
 
 /// Whether the tasks have the same columns and the same stored directory.
-pub(in crate::compat::parallel) fn fit_one_array(one: &Task, other: &Task) -> bool {
+pub(in crate::parallel) fn fit_one_array(one: &Task, other: &Task) -> bool {
     let inputs = |task: &Task| task.sent.as_ref().map(|sent| (Arc::as_ptr(&sent.directory), sent.names.len()));
     inputs(one) == inputs(other) && one.returns.len() == other.returns.len()
 }
 
 /// Adds the files to the spec of an array that has this task.
-pub(in crate::compat::parallel) async fn add_files(
-    client: &Client,
-    spec: &mut Spec,
-    task: &Task,
-) -> Result<(), Failure> {
+pub(in crate::parallel) async fn add_files(client: &Client, spec: &mut Spec, task: &Task) -> Result<(), Failure> {
     if let Some(sent) = &task.sent {
         let directory = sent.directory.renewed(client).await?;
         if sent.names.len() > MAX_COLUMNS {

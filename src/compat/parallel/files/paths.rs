@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::PathBuf;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_model::array::has_placeholder;
 use flockwork_model::file::{TOP, check_path, plain_path};
+use flockwork_workspace::input_files::LocalInputs;
 use rustix::fs::Access;
 
 use super::FileArgs;
-use crate::compat::parallel::template::{Syntax, Template, Values};
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::submit::input_files::LocalInputs;
+use crate::parallel::template::{Syntax, Template, Values};
 
 /// The part of a path before this text exists only on this machine.
 const ROOT_END: &str = "/./";
@@ -89,7 +89,7 @@ pub(crate) struct PathTemplates {
 }
 
 impl PathTemplates {
-    pub(in crate::compat::parallel) fn new(args: &FileArgs, syntax: &Syntax) -> Result<Self, Failure> {
+    pub(in crate::parallel) fn new(args: &FileArgs, syntax: &Syntax) -> Result<Self, Failure> {
         let mut paths = Self::default();
         if args.transfer || !args.trc.is_empty() && args.transferfile.is_empty() {
             paths.transfers.push(syntax.template(&[""; 0])?.with_values_at_end());
@@ -138,12 +138,12 @@ impl PathTemplates {
         Ok(())
     }
 
-    pub(in crate::compat::parallel) fn transfers(&self, values: Values<'_>) -> Result<Vec<FilePath>, Failure> {
+    pub(in crate::parallel) fn transfers(&self, values: Values<'_>) -> Result<Vec<FilePath>, Failure> {
         let texts = self.transfers.iter().flat_map(|template| template.paths(values));
         texts.map(|text| FilePath::sent("--transfer", &text)).collect()
     }
 
-    pub(in crate::compat::parallel) fn returns(&self, values: Values<'_>) -> Result<Vec<FilePath>, Failure> {
+    pub(in crate::parallel) fn returns(&self, values: Values<'_>) -> Result<Vec<FilePath>, Failure> {
         let texts = self.returns.iter().flat_map(|template| template.paths(values));
         texts.map(|text| FilePath::returned(&text)).collect()
     }

@@ -5,26 +5,26 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use flockwork_client::http::Client;
+use flockwork_client::jobs::collecting::mark_collected;
+use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
 use flockwork_io::written::sync_paths;
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::notes::NoteKind;
 use flockwork_views::JobView;
+use flockwork_workspace::fetch::named::{Copied, copy_named};
+use flockwork_workspace::fetch::sync::SyncedDir;
+use flockwork_workspace::input_files::WrittenInParts;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
 
-use crate::client::Client;
-use crate::client::watcher::wait_once;
-use crate::compat::parallel::journal::Journal;
-use crate::compat::parallel::task::Task;
-use crate::jobs::collecting::mark_collected;
-use crate::jobs::fetch::named::{Copied, copy_named};
-use crate::jobs::fetch::sync::SyncedDir;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::submit::input_files::WrittenInParts;
+use crate::parallel::journal::Journal;
+use crate::parallel::task::Task;
 
 /// The number of tasks whose files are copied at once. A small file takes three round trips, and hardly uses the link.
 const MAX_AT_ONCE: usize = 48;
@@ -33,7 +33,7 @@ const MAX_AT_ONCE: usize = 48;
 const LARGE_WEIGHT: usize = 3;
 
 /// Up to this size, a download takes about as long as its round trips.
-pub(in crate::compat::parallel) const SMALL_BYTES: u64 = 256 << 10;
+pub(in crate::parallel) const SMALL_BYTES: u64 = 256 << 10;
 
 /// The state that all downloads share.
 struct Shared {
@@ -49,7 +49,7 @@ struct Shared {
 pub(crate) type Returned = (u32, Result<(JobView, u64), Failure>);
 
 /// The downloads of one command. They are stored futures, so the caller may stop waiting at any time.
-pub(in crate::compat::parallel) struct Returns<'a> {
+pub(in crate::parallel) struct Returns<'a> {
     client: &'a Client,
     most: usize,
     shared: Rc<Shared>,

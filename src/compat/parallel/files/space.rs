@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
+use flockwork_workspace::input_files::leases::SHORT_LEASE;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::batch::BATCH_BYTES;
-use crate::client::Client;
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::submit::input_files::leases::SHORT_LEASE;
 
 /// Beside its stored input, a task needs a copy in its directory, a result there, and the stored result.
 const ROOM_PER_INPUT_BYTE: u64 = 3;

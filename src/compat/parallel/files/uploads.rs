@@ -8,7 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::file::FileRef;
+use flockwork_workspace::input_files::leases::is_whole;
+use flockwork_workspace::input_files::{SharedInputs, TaskInputs, Turn, Turns};
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -17,13 +21,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use super::batch::{BATCH_BYTES, Batch, BatchedTask};
 use super::paths::FilePath;
 use super::space::{ROOM_LAG, Share, Space};
-use crate::client::Client;
-use crate::compat::parallel::input::TaskInput;
-use crate::compat::parallel::queue::{InputQueue, InputSender};
-use crate::compat::parallel::task::TaskBuilder;
-use crate::output::error::{Failure, Kind};
-use crate::submit::input_files::leases::is_whole;
-use crate::submit::input_files::{SharedInputs, TaskInputs, Turn, Turns};
+use crate::parallel::input::TaskInput;
+use crate::parallel::queue::{InputQueue, InputSender};
+use crate::parallel::task::TaskBuilder;
 
 /// How many pieces are on their way. With more, the first tasks start later. With fewer, the link idles while nodes sync.
 pub(super) const SENT_PIECES: usize = 6;
@@ -99,7 +99,7 @@ struct Uploader {
 }
 
 /// Returns a queue in which the inputs arrive when their files are stored.
-pub(in crate::compat::parallel) fn start(
+pub(in crate::parallel) fn start(
     inputs: InputQueue,
     client: Arc<Client>,
     builder: Arc<TaskBuilder>,

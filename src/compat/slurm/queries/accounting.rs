@@ -1,6 +1,9 @@
 //! `sacct` lists jobs with their outcomes, as long as the cluster keeps them.
 
 use clap::{CommandFactory, Parser};
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::printable;
+use flockwork_client::session::Session;
 use flockwork_model::time::Timestamp;
 use jiff::ZonedDateTime;
 use jiff::civil::{Date, Time};
@@ -9,13 +12,10 @@ use super::host_lists::host_names;
 use super::job_rows::{JobRow, Selection, read, time_text};
 use super::states::SlurmState;
 use super::table::{fitted, print};
-use crate::compat::slurm::names::CLUSTER_NAME;
-use crate::compat::slurm::numbers::job_names;
-use crate::compat::slurm::options::{ParseError, parse};
-use crate::compat::slurm::values::{clock_text, moment};
-use crate::output::error::Failure;
-use crate::output::render::printable;
-use crate::session::Session;
+use crate::slurm::names::CLUSTER_NAME;
+use crate::slurm::numbers::job_names;
+use crate::slurm::options::{ParseError, parse};
+use crate::slurm::values::{clock_text, moment};
 
 const DEFAULT_FIELDS: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF_FIELDS: &str = "JobID,State,ExitCode";

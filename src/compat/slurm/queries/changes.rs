@@ -1,15 +1,15 @@
 //! `scontrol hold`, `release` and `update` change jobs that have not ended.
 
+use flockwork_client::http::Client;
+use flockwork_client::http::endpoints::jobs::limit_as_json;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::session::Session;
 use serde_json::{Map, Value};
 
 use super::job_rows::find;
 use super::listing::unknown_job;
-use crate::client::Client;
-use crate::compat::slurm::numbers::{job_names, with_numbers};
-use crate::compat::slurm::values::time_limit;
-use crate::jobs::update::limit_as_json;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::session::Session;
+use crate::slurm::numbers::{job_names, with_numbers};
+use crate::slurm::values::time_limit;
 
 /// Holds or releases all these jobs that allow it. Fails with the reason of the last one that does not.
 pub(super) async fn hold(session: &Session, jobs: &[&str], is_held: bool) -> Outcome {

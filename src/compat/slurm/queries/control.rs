@@ -1,7 +1,12 @@
 //! `scontrol` describes jobs, nodes and partitions, changes and holds jobs, and lets a job begin again.
 
 use clap::{CommandFactory, Parser};
+use flockwork_client::output::error::{Failure, Outcome};
+use flockwork_client::output::render::printable;
+use flockwork_client::session::Session;
+use flockwork_client::signals::caught::CaughtSignals;
 use flockwork_model::array::MAX_TASKS;
+use flockwork_run::pod;
 
 use super::host_lists::{host_list, host_names};
 use super::job_details::{stderr_path, stdout_path};
@@ -9,15 +14,12 @@ use super::job_rows::{JobRow, Selection, read, time_text};
 use super::listing::{MIN_JOB_AGE, unknown_job, with_load_errors, with_user_id};
 use super::partitions::{node_lines, partition_lines, partitions, present_nodes};
 use super::table::{or_null, print};
-use crate::compat::slurm::batch::{CaughtSignals, JobIdentity};
-use crate::compat::slurm::batch_job::NO_REQUEUE_VARIABLE;
-use crate::compat::slurm::names::CLUSTER_NAME;
-use crate::compat::slurm::numbers::job_names;
-use crate::compat::slurm::options::{ParseError, parse};
-use crate::compat::slurm::values::clock_text;
-use crate::output::error::{Failure, Outcome};
-use crate::output::render::printable;
-use crate::session::Session;
+use crate::slurm::batch::JobIdentity;
+use crate::slurm::batch_job::NO_REQUEUE_VARIABLE;
+use crate::slurm::names::CLUSTER_NAME;
+use crate::slurm::numbers::job_names;
+use crate::slurm::options::{ParseError, parse};
+use crate::slurm::values::clock_text;
 
 /// The arguments of `scontrol`.
 #[derive(Debug, Clone, Parser)]
@@ -114,7 +116,7 @@ async fn requeue(jobs: &[&str]) -> Outcome {
     }
     // The node's SIGTERM for the job can arrive before its answer, and callers check the exit code.
     let _caught = CaughtSignals::new()?;
-    crate::pod::requeue().await
+    pod::requeue().await
 }
 
 /// The settings that programs ask for.

@@ -1,10 +1,10 @@
 //! Reads and writes lists of nodes in Slurm's short form, such as `a,node[1-3,07]`.
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::settings::text;
 use flockwork_model::array::numbers_of;
 
-use crate::compat::slurm::numbers::split_list;
-use crate::output::error::Failure;
-use crate::settings::text;
+use crate::slurm::numbers::split_list;
 
 /// Returns the names in a list.
 pub(crate) fn host_names(list: &str) -> Result<Vec<String>, Failure> {

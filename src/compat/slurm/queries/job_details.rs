@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::job::WaitingFor;
 use flockwork_views::JobView;
@@ -9,10 +11,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::job_rows::{JobRow, MAX_CONCURRENT, find};
 use super::table::or_null;
-use crate::client::Client;
-use crate::compat::slurm::batch_job::BatchJob;
-use crate::compat::slurm::file_names::FileNameValues;
-use crate::output::error::Failure;
+use crate::slurm::batch_job::BatchJob;
+use crate::slurm::file_names::FileNameValues;
 
 /// Values of a job that need further requests. A text is empty if the job has no such value, or if the node hides it.
 #[derive(Debug, Clone, Default)]

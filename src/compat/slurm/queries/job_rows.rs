@@ -6,6 +6,10 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::http::job_list::{JobList, note_missing_jobs};
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::now;
 use flockwork_model::array::{Array, numbers_of};
 use flockwork_model::job::JobState;
 use flockwork_model::resources::Memory;
@@ -16,12 +20,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::job_details::JobDetails;
 use super::states::SlurmState;
 use super::table::accepts;
-use crate::client::Client;
-use crate::client::job_list::{JobList, note_missing_jobs};
-use crate::compat::slurm::names::DEFAULT_PARTITION;
-use crate::compat::slurm::numbers::{JobName, JobNumber};
-use crate::output::error::{Failure, Kind};
-use crate::output::render::now;
+use crate::slurm::names::DEFAULT_PARTITION;
+use crate::slurm::numbers::{JobName, JobNumber};
 
 /// How many jobs are read at the same time.
 pub(super) const MAX_CONCURRENT: usize = 16;

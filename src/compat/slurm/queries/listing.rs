@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use clap::{CommandFactory, Parser};
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{now, printable, write_stderr};
+use flockwork_client::session::Session;
+use flockwork_client::settings::os_user::user;
 
 use super::host_lists::host_names;
 use super::job_details::{stderr_path, stdout_path};
@@ -10,14 +14,10 @@ use super::job_rows::{JobRow, Selection, find, read, time_text};
 use super::states::SlurmState;
 use super::table::FieldKind::{Detail, JobNumber};
 use super::table::{Field, TableFlags, or_null, print};
-use crate::compat::slurm::names::CLUSTER_NAME;
-use crate::compat::slurm::numbers::job_names;
-use crate::compat::slurm::options::{ParseError, parse};
-use crate::compat::slurm::values::clock_text;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{now, printable, write_stderr};
-use crate::session::Session;
-use crate::settings::os_user::user;
+use crate::slurm::names::CLUSTER_NAME;
+use crate::slurm::numbers::job_names;
+use crate::slurm::options::{ParseError, parse};
+use crate::slurm::values::clock_text;
 
 /// How long `squeue` lists jobs after their end. `scontrol show config` prints it, too.
 pub(super) const MIN_JOB_AGE: Duration = Duration::from_secs(3_600);

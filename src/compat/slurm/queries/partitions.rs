@@ -6,17 +6,17 @@
 use std::collections::BTreeMap;
 
 use clap::{CommandFactory, Parser};
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
+use flockwork_client::session::Session;
 use flockwork_views::NodeView;
 
 use super::host_lists::{host_list, host_names};
 use super::table::FieldKind::Total;
 use super::table::{Field, TableFlags, accepts, compare, or_null, print};
-use crate::client::Client;
-use crate::cluster::nodes::members;
-use crate::compat::slurm::names::DEFAULT_PARTITION;
-use crate::compat::slurm::options::{ParseError, parse};
-use crate::output::error::Failure;
-use crate::session::Session;
+use crate::slurm::names::DEFAULT_PARTITION;
+use crate::slurm::options::{ParseError, parse};
 
 /// The options of `sinfo`.
 #[derive(Debug, Clone, Parser)]

@@ -1,11 +1,10 @@
 //! Translates the states of jobs, and their reasons, into the words of Slurm.
 
+use flockwork_client::output::error::Failure;
 use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::job::{JobState, WaitingFor};
 use flockwork_views::{JobView, Word};
-
-use crate::output::error::Failure;
 
 /// The states of Slurm that no job has here. Options accept them.
 const UNUSED_STATES: &str = "BOOT_FAIL BF CONFIGURING CF DEADLINE DL PREEMPTED PR REQUEUED RQ REQUEUE_FED RF \

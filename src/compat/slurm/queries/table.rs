@@ -6,10 +6,9 @@
 use std::cmp::Ordering;
 
 use clap::Args;
-
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::printable;
-use crate::session::Session;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::printable;
+use flockwork_client::session::Session;
 
 /// The width of a field that `--Format` names without a width.
 const NAMED_FIELD_WIDTH: usize = 20;

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use flockwork_client::http::Client;
+use flockwork_client::json;
+use flockwork_client::output::error::Failure;
+use flockwork_client::settings::hooks::scripts_in;
 use flockwork_model::file::{TOP, plain_path};
-use serde_json::{Map, Value};
-
-use crate::client::Client;
-use crate::output::error::Failure;
-use crate::submit::hooks::scripts_in;
-use crate::submit::input_files::{
+use flockwork_workspace::input_files::{
     InputFile, LocalInputs, PROJECT, Project, ProjectKind, Stored, StoredProject, TakenOut, Task, tasks_in,
 };
+use serde_json::{Map, Value};
 
 /// The local files of a step.
 #[derive(Debug, Default, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,7 +42,7 @@ impl Inputs {
     /// The tasks of the step, if its paths depend on them.
     fn tasks(&self, spec: &Value) -> Result<Vec<Task>, Failure> {
         let is_for_each_task = self.paths.iter().chain(&self.data).any(InputFile::is_for_each_task);
-        if is_for_each_task { tasks_in(crate::json::spec_of(spec)?.array.as_deref()) } else { Ok(Vec::new()) }
+        if is_for_each_task { tasks_in(json::spec_of(spec)?.array.as_deref()) } else { Ok(Vec::new()) }
     }
 
     /// Adds the local scripts of hooks, unless the step has a directory in which they run.

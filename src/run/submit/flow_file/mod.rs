@@ -10,6 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use flockwork_client::http::{Client, random_key};
+use flockwork_client::json::spec_of;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::session::Session;
+use flockwork_client::settings::hooks::Hooks;
+use flockwork_client::settings::text::one_line;
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
 use flockwork_model::id::ObjectId;
@@ -19,15 +25,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::file_defaults::FileDefaults;
-use super::hooks::Hooks;
 use super::job_options::JobOptions;
 use super::send::submit_all;
 use super::spec_file::{prepare_spec, read_spec};
-use crate::client::{Client, random_key};
-use crate::json::spec_of;
-use crate::output::error::{Failure, Kind};
-use crate::session::Session;
-use crate::settings::text::one_line;
 
 /// The steps of a flow in the order of their submit. No step depends on a later one.
 #[derive(Debug)]

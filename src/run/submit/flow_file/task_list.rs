@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::warn;
+use flockwork_client::settings::text;
 use flockwork_model::array::{MAX_TASKS, has_line};
 use serde_json::{Map, Value};
 
-use crate::output::error::Failure;
-use crate::settings::text;
 use crate::submit::lines::{array_of, numbered, read_rows};
-use crate::submit::warnings::warn;
 
 /// The fields of a step in which a placeholder is replaced.
 const TEMPLATE_FIELDS: [&str; 14] = [

@@ -5,15 +5,14 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::{note, printable, shortened, warn};
+use flockwork_client::settings::text;
 use flockwork_model::array::{COLUMN_PREFIX, column_placeholder, differs_between_tasks, path_parts_in};
 use flockwork_model::spec::{MAX_ROW_VARIABLE_BYTES, MAX_SPEC_BYTES};
 
 use super::table::{SAMPLE_ROWS, Table};
-use crate::output::error::Failure;
-use crate::output::render::{note, printable, shortened};
-use crate::settings::text;
 use crate::submit::args::SubmitArgs;
-use crate::submit::warnings::warn;
 
 /// The endings of the files of spreadsheets that are no text.
 const WORKBOOKS: [&str; 4] = [".xlsx", ".xls", ".ods", ".numbers"];

@@ -8,6 +8,10 @@ mod table;
 
 use std::path::Path;
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::session::Session;
+use flockwork_client::settings::text;
+use flockwork_client::spec_check::check;
 use flockwork_model::array::shell_line::quote_placeholders;
 use flockwork_model::array::{
     Array, MAX_TASKS, differs_between_tasks, fill_text, has_line, range_text, repeated_cached_line, task_spec,
@@ -15,17 +19,14 @@ use flockwork_model::array::{
 use flockwork_model::dependency::Condition;
 use flockwork_model::file::listed;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
+use flockwork_workspace::input_files::{Task, hook_scripts};
 use serde_json::Value;
 
 pub(super) use self::columns::{read_rows, read_table, with_names_of_columns};
-pub(crate) use self::origin::ListOrigin;
+pub use self::origin::ListOrigin;
 use super::args::{SubmitArgs, with_limits};
-use super::input_files::{Task, hook_scripts};
-use super::job_options::{check, read_stdin};
+use super::job_options::read_stdin;
 use super::{doubts, line_jobs, long_lists, task_dirs};
-use crate::output::error::Failure;
-use crate::session::Session;
-use crate::settings::text;
 
 /// The space for the names of an array's fields in a spec, in bytes.
 const ARRAY_BYTES: usize = 128;

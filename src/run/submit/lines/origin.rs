@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::{printable, shortened};
+use flockwork_client::settings::text;
 use flockwork_io::private;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{CacheKey, JobState};
 use flockwork_views::JobView;
+use flockwork_workspace::input_files::{notes_file, tasks_in};
 use serde::{Deserialize, Serialize};
 
 use super::columns::names_in;
 use super::table::Table;
-use crate::client::Client;
-use crate::output::error::Failure;
-use crate::output::render::{printable, shortened};
-use crate::settings::text;
 use crate::submit::args::SubmitArgs;
-use crate::submit::input_files::{notes_file, tasks_in};
 
 /// The kind of the notes.
 const LISTS: &str = "lists";
@@ -27,7 +27,7 @@ const MAX_LISTS: usize = 256;
 
 /// The file from which a submit has read its rows.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ListOrigin {
+pub struct ListOrigin {
     file: String,
     /// For a table, the columns that the command names. They decide which line is the header.
     columns: Option<BTreeSet<String>>,
@@ -66,7 +66,7 @@ impl ListOrigin {
     }
 
     /// Fails if a retry of these jobs would run a row that is no longer in its file. Returns remarks about other edits.
-    pub(crate) async fn check_retry(client: &Client, old: &[JobView]) -> Result<BTreeSet<String>, Failure> {
+    pub async fn check_retry(client: &Client, old: &[JobView]) -> Result<BTreeSet<String>, Failure> {
         let (all, mut remarks) = (Self::remembered(), BTreeSet::new());
         for job in old {
             let Some(list) = Self::find(&all, client, job).await else { continue };

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use super::odd_rows;
 use super::records::{Record, records_of};
-use crate::settings::text::MAX_LIST_BYTES;
+use flockwork_client::settings::text::MAX_LIST_BYTES;
 use flockwork_model::array::Row;
 
 /// If two separators fit equally well, the later one counts: a comma is more often a part of a value.

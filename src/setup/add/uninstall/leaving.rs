@@ -4,6 +4,12 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::question;
+use flockwork_client::output::render::{note, shortened};
+use flockwork_client::session::Session;
 use flockwork_model::file::listed;
 use flockwork_model::job::JobState;
 use flockwork_model::member::Status;
@@ -12,12 +18,7 @@ use flockwork_views::{NodeView, ShortJobView, short_id};
 use tokio::time::{Instant, sleep};
 
 use crate::add::command::POLL_INTERVAL;
-use crate::client::Client;
-use crate::cluster::nodes::{can_take_data, client_for_drain, members, unstored_files};
-use crate::output::error::{Failure, Kind};
-use crate::output::question;
-use crate::output::render::{note, shortened};
-use crate::session::Session;
+use crate::cluster::nodes::{can_take_data, client_for_drain, unstored_files};
 
 /// The jobs that hold up a drain are named after this time. It doubles with each note.
 const FIRST_NOTE_DELAY: Duration = Duration::from_secs(2);

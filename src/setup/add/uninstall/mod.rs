@@ -11,6 +11,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::cluster::members;
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, note, printable};
+use flockwork_client::session::Session;
 use flockwork_io::binary;
 use flockwork_model::request::ErrorCause;
 use flockwork_views::NodeView;
@@ -22,19 +27,14 @@ use super::command::POLL_INTERVAL;
 use super::host::Host;
 use super::messages::{InstallRequest, Installation, Release, Request};
 use super::{ssh, uninstaller, until_ctrl_c};
-use crate::access::login;
-use crate::client::Client;
-use crate::cluster::nodes::members;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, note, printable};
-use crate::session::Session;
+use crate::stored_login::forget;
 
 /// How long a node may take to find out that a member is gone.
 const SUSPICION_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// `flockwork uninstall`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct UninstallArgs {
+pub struct UninstallArgs {
     /// Machines as `flockwork add` has named them
     #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::listed_destination)]
     hosts: Vec<String>,
@@ -56,7 +56,7 @@ struct Target {
     notes: Vec<String>,
 }
 
-pub(crate) async fn uninstall(session: &Session, args: &UninstallArgs) -> Outcome {
+pub async fn uninstall(session: &Session, args: &UninstallArgs) -> Outcome {
     let advice = "repeat the command to finish. A drain goes on until you run `flockwork undrain NODE`";
     until_ctrl_c(uninstall_all(session, args), advice).await
 }
@@ -106,7 +106,7 @@ async fn uninstall_all(session: &Session, args: &UninstallArgs) -> Outcome {
         return Ok(exit::FAILED);
     }
     if is_whole && session.login.as_ref().is_some_and(|login| !login.is_from_environment) {
-        login::forget(session).await?;
+        forget(session).await?;
     }
     Ok(exit::SUCCESS)
 }

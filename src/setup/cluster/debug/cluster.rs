@@ -1,14 +1,12 @@
 //! Shows how far each node agrees with the others, for `flockwork debug`.
 
+use flockwork_client::output::render::{Printer, Tone, local_time, now, printable, span};
 use flockwork_model::id::NodeId;
 use flockwork_model::member::Status;
 use flockwork_model::time::Timestamp;
-use flockwork_model::verdict::ClusterState;
 use flockwork_views::{ConvergenceView, MovingView, SyncReportView};
 
 use super::format_verdict;
-use crate::client::Client;
-use crate::output::render::{Printer, Tone, local_time, now, printable, span};
 
 /// The number of partitions that the line `behind` lists.
 const MAX_LISTED_PARTITIONS: usize = 10;
@@ -113,12 +111,6 @@ fn moving_text(moving: &MovingView) -> String {
     let pace = if *records > 0 { format!(", {records_per_second:.0} per second") } else { String::new() };
     let since = age(moving.since);
     format!("{records_left} of {records} records left{pace}; {partitions_left} of {partitions} partitions, for {since}")
-}
-
-/// Returns the reason if the cluster is split. It only adds to another message, so an error gives `None`.
-pub(crate) async fn split_reason(client: &Client) -> Option<String> {
-    let verdict = client.convergence().await.ok()?.verdict;
-    if verdict.state == ClusterState::Split { Some(verdict.reason) } else { None }
 }
 
 fn age(since: Timestamp) -> String {

@@ -1,9 +1,9 @@
 //! Shows each copy of a job with its vector clock, and its last merges, for `flockwork debug JOB`.
 
+use flockwork_client::output::render::{OutputForm, Printer, Tone, local_time, printable};
 use flockwork_views::{CopiesView, CopyView, MergeTraceView};
 
 use super::format_verdict;
-use crate::output::render::{OutputForm, Printer, Tone, local_time, printable};
 
 pub(super) fn format_copies(job: &CopiesView, printer: Printer) -> String {
     let copies = job.replicas.iter().filter(|copy| copy.relation.is_some() || copy.record.is_some());

@@ -8,16 +8,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_client::http::Client;
+use flockwork_client::jobs::names::Intent;
+use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::output::render::{OutputForm, Printer, Tone, printable};
+use flockwork_client::session::Session;
 use flockwork_model::time::duration;
 use flockwork_model::verdict::ClusterVerdict;
 
 use self::cluster::format_convergence;
 use self::copies::format_copies;
-use crate::client::Client;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, printable};
-use crate::session::Session;
 
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// How long `--watch` waits for an answer until it removes the last verdict from the screen.
@@ -27,7 +27,7 @@ const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 
 /// `flockwork debug`.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct DebugArgs {
+pub struct DebugArgs {
     /// Compare the copies of this job: an id, a name, or `last`
     #[arg(value_name = "JOB")]
     job: Option<String>,
@@ -39,7 +39,7 @@ pub(crate) struct DebugArgs {
     interval: Duration,
 }
 
-pub(crate) async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
+pub async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
     let mut client = session.client()?;
     let job = match &args.job {
         Some(job) => Some(session.find_one(&client, job, Intent::Read).await?),

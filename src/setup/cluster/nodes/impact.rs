@@ -3,10 +3,9 @@
 use std::io;
 use std::time::Duration;
 
+use flockwork_client::output::render::{Printer, Tone, printable, shortened, span};
 use flockwork_model::file::listed;
 use flockwork_views::{ImpactView, short_id};
-
-use crate::output::render::{Printer, Tone, printable, shortened, span};
 
 /// Names the jobs whose files are only on the node. No drain moves these.
 pub(crate) fn unstored_files(report: &ImpactView) -> Option<String> {

@@ -8,10 +8,9 @@
 
 use std::time::Duration;
 
+use flockwork_client::output::render::{Printer, Tone, printable, shortened, span};
 use flockwork_model::time::Timestamp;
 use flockwork_views::{MembersView, SuspicionVoteView};
-
-use crate::output::render::{Printer, Tone, printable, shortened, span};
 
 /// How many state changes are shown.
 const MAX_CHANGES: usize = 10;
@@ -98,7 +97,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::output::render::OutputForm;
+    use flockwork_client::output::render::OutputForm;
 
     #[test]
     fn suspicion_shows_its_voters_and_the_time_left() {

@@ -1,8 +1,7 @@
 //! Describes the path to a node for `flockwork nodes -o wide`.
 
+use flockwork_client::output::render::printable;
 use flockwork_views::PathView;
-
-use crate::output::render::printable;
 
 /// Returns the text for the table.
 pub(super) fn summary(path: &PathView) -> String {

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use flockwork_client::http::random_key;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::now;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
@@ -10,11 +13,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{AGREEMENT_TIMEOUT, DemoRun, POLL_INTERVAL, client_of};
-use crate::client::random_key;
 use crate::cluster::cut::drop_messages;
 use crate::local::node_process::Announcement;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::now;
 
 /// Attempt N runs until the file `$0-N` exists.
 const GATED_SCRIPT: &str = r#"until [ -e "$0-$FLOCKWORK_ATTEMPT" ]; do sleep 0.1; done"#;

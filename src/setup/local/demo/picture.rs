@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
+use flockwork_client::output::render::{Printer, Tone};
 use flockwork_model::job::JobState;
 use flockwork_views::{JobView, MergeTraceView};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::cluster::debug::copies::format_merge;
-use crate::output::render::{Printer, Tone};
 
 /// How often a plain line is printed if the output is no terminal.
 const PLAIN_INTERVAL: Duration = Duration::from_secs(2);

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::span;
 use flockwork_model::member::MemberState;
 use flockwork_views::{MemberDetailView, Word};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::{Instant, sleep};
 
 use super::{AGREEMENT_TIMEOUT, DemoRun, client_of};
-use crate::client::Client;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::span;
 
 /// A small part of the shortest grace period.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -7,6 +7,10 @@ mod tests;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
+use flockwork_client::output::error::{Failure, Kind};
+use flockwork_client::output::render::note;
+use flockwork_client::settings::config::{Setting, Source};
+use flockwork_client::signals::interrupts::Interrupts;
 use flockwork_io::routes::{has_address, main_ip, network_cards, own_ip_towards};
 use flockwork_io::store::LastAddresses;
 use flockwork_model::reach::node_of_alias;
@@ -14,10 +18,6 @@ use flockwork_model::reach::node_of_alias;
 pub(super) use self::rule::Findings;
 use self::rule::{AddressFacts, Addresses, Contact, LastStart, NoAddress, Route, Unroutable, Wanted};
 use super::options::{NodePlan, unresolved};
-use crate::local::signals::Interrupts;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
-use crate::settings::config::{Setting, Source};
 
 /// The time between two searches for a route.
 const ROUTE_INTERVAL: Duration = Duration::from_secs(1);

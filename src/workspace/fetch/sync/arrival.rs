@@ -13,6 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
 use flockwork_model::file::{FileRef, MODE_BITS, Tree, usual_mode};
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::{Driver, Spec};
@@ -21,16 +23,14 @@ use indicatif::ProgressBar;
 
 use super::SyncedDir;
 use super::in_use::{is_void, partners_of};
-use crate::client::Client;
-use crate::jobs::fetch::copying::{Copier, Wanted};
-use crate::jobs::fetch::destination::{Destination, Parked, Partial};
-use crate::jobs::fetch::report::{Arrived, Cause};
-use crate::jobs::fetch::staging::Staging;
-use crate::jobs::fetch::verdict::{Change, Entry, Verdict, obstacle_above, place_beside_part};
-use crate::jobs::fetch::{FileList, Source, cannot_write};
-use crate::jobs::losses::Losses;
-use crate::output::error::Failure;
-use crate::submit::input_files::{Fact, PROJECT};
+use crate::fetch::copying::{Copier, Wanted};
+use crate::fetch::destination::{Destination, Parked, Partial};
+use crate::fetch::losses::Losses;
+use crate::fetch::report::{Arrived, Cause};
+use crate::fetch::staging::Staging;
+use crate::fetch::verdict::{Change, Entry, Verdict, obstacle_above, place_beside_part};
+use crate::fetch::{FileList, Source, cannot_write};
+use crate::input_files::{Fact, PROJECT};
 
 /// File systems take their times from a clock that can be so far behind. The next local write must still be newer.
 const CLOCK_TICK: Duration = Duration::from_millis(10);

@@ -16,19 +16,20 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_model::file::listed;
 use flockwork_model::spec::Spec;
 use parking_lot::Mutex;
 
 use super::SyncedDir;
 use super::in_use::OpenFiles;
-use crate::jobs::fetch::destination::{Destination, TRASH};
-use crate::jobs::fetch::report::Arrived;
-use crate::jobs::fetch::verdict::{Entry, obstacle_above};
-use crate::jobs::fetch::{FileList, Source, has_content};
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::submit::input_files::{Fact, PROJECT};
+use crate::fetch::destination::Destination;
+use crate::fetch::report::Arrived;
+use crate::fetch::verdict::{Entry, obstacle_above};
+use crate::fetch::{FileList, Source, has_content};
+use crate::input_files::temporary_names::TRASH;
+use crate::input_files::{Fact, PROJECT};
 
 const KEEP_TIME: Duration = Duration::from_hours(7 * 24);
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use rustix::fs::{Mode, OFlags};
 
-use crate::jobs::fetch::temporary_name;
+use crate::input_files::temporary_names::temporary_name;
 
 /// A time that is later than each write in `dir` so far, and earlier than those of the next tick.
 pub(super) fn now_in(dir: &Path) -> SystemTime {

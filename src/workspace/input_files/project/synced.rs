@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use flockwork_client::http::Client;
+use flockwork_client::output::error::Failure;
+use flockwork_client::output::render::note;
 use flockwork_model::file::{FileRef, TOP};
 
 use super::{Listing, MAX_NAMED, Project, path_list};
-use crate::client::Client;
-use crate::output::error::Failure;
-use crate::output::render::note;
-use crate::submit::input_files::cached_sync::{CachedListing, entries_of};
-use crate::submit::input_files::{Fact, Ledger, send_tree, store_files, warn_of_entries};
+use crate::input_files::cached_sync::{CachedListing, entries_of};
+use crate::input_files::{Fact, Ledger, send_tree, store_files, warn_of_entries};
 
 impl Project {
     /// Names each path only once, because make runs a command for each line of a recipe. A dry run names all.

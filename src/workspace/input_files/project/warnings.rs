@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use flockwork_client::output::render::note;
 use flockwork_model::file::{TOP, listed};
 
 use super::{Listing, Project, path_list};
-use crate::output::render::note;
-use crate::submit::input_files::{Fact, Ledger};
+use crate::input_files::{Fact, Ledger};
 
 /// Stands for the hidden entries of the home directory in the ledger.
 const HIDDEN_IN_HOME: &str = "~/.*";
