@@ -1,6 +1,6 @@
 //! Starts the program that runs the tasks of a job with several.
 //!
-//! This is the program `flockwork` itself, see `src/cli/pod/job_tasks.rs`. It gets the spec of the job as standard input.
+//! This is the program `flockwork` itself, see `src/run/pod/job_tasks.rs`. It gets the spec of the job as standard input.
 
 use std::fs::File;
 use std::io;

@@ -132,7 +132,8 @@ mod tests {
     /// The Python package runs the same cases.
     #[test]
     fn mount_has_an_address_only_if_it_names_a_server() {
-        let cases: serde_json::Value = serde_json::from_str(include_str!("../../../tests/common/mounts.json")).unwrap();
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/common/mounts.json");
+        let cases: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         let mounts: Vec<&str> = cases["mounts"].as_array().unwrap().iter().map(|line| line.as_str().unwrap()).collect();
         for (path, address) in cases["addresses"].as_object().unwrap() {
             assert_eq!(address_in_mounts(&mounts.join("\n"), path).as_deref(), address.as_str(), "{path}");

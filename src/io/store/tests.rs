@@ -1,6 +1,6 @@
 //! Tests the store with killed processes, damaged files, full disks and directories that are in use.
 
-#[path = "../../../tests/common/skip.rs"]
+// A link to tests/common/skip.rs.
 mod skip;
 
 use std::collections::{BTreeMap, BTreeSet};
