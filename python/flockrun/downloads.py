@@ -87,7 +87,8 @@ async def fetch(client: AsyncClient, id: str, paths: Sequence[str], to: Path, ve
         except OSError as error:
             raise FlockworkError(f"cannot write to {to}: {error}") from error
     is_only_checkpoint = "checkpoint" in version and not (spec.get("files_out") or spec.get("sync"))
-    if tree.paths() and not losses and (not version or is_only_checkpoint) and job["state"] not in ("pending", "running"):
+    has_ended = job["state"] not in ("pending", "running")
+    if tree.paths() and not losses and (not version or is_only_checkpoint) and has_ended:
         with suppress(FlockworkError, asyncio.TimeoutError):
             await asyncio.wait_for(client._read("POST", f"/v1/jobs/{id}/collect"), MARK_TIMEOUT)
     problems = [f"not copied: {_listed(losses)}"] if losses else []

@@ -34,7 +34,7 @@ class OneRun:
         return new
 
     def end_on(self, node: str) -> None:
-        """Takes the node of the attempt that counts. In a network partition, another one can have had the same number."""
+        """Takes the node of the attempt that counts. In a network partition, another one may share its number."""
         self._differs |= any(number == self.attempt and sender != node for number, sender in self.senders)
 
     @property
