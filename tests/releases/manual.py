@@ -18,6 +18,7 @@ OTHER_FOLDERS = ("coming-from", "internals", "upgrade-notes")
 FOREIGN_OPTIONS = {
     *["--chdir", "--cores", "--exclusive", "--immediate-submit", "--locked", "--multirun", "--network", "--time"],
     *["--nproc-per-node", "--precommand", "--redirects", "--resources", "--sdm", "--shutdown-timeout", "--with"],
+    *["--lr", "--system-site-packages"],
 }
 
 OPTION = r"(?<![\w-])--[a-z][a-z-]*[a-z]"
