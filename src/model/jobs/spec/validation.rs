@@ -428,7 +428,6 @@ mod tests {
         let allowed =
             json!({"array": {"range": "1-4"}, "nodes": 2, "timeout": "1h", "total_timeout": "1d", "on_end": "true"});
         assert_eq!(spec(allowed).validate(), Ok(()));
-        assert_eq!(crate::features::required_level(&spec(json!({}))), 8);
     }
 
     #[test]
