@@ -101,6 +101,7 @@ impl Obstacle {
 }
 
 impl From<io::Error> for Obstacle {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "all other errors are only shown")]
     fn from(error: io::Error) -> Self {
         match error.kind() {
             // A file that was listed a moment ago has been replaced.

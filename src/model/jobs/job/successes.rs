@@ -36,8 +36,8 @@ impl Job {
     /// Whether a second attempt has succeeded, or may still report a success.
     #[doc(hidden)]
     pub fn may_have_two_successes(&self) -> bool {
-        let may_succeed = |attempt: &&Box<Attempt>| attempt.outcome.phase == Phase::Succeeded || !attempt.is_reported();
-        self.attempts.values().filter(may_succeed).count() > 1
+        let attempts = self.attempts.values();
+        attempts.filter(|attempt| attempt.outcome.phase == Phase::Succeeded || !attempt.is_reported()).count() > 1
     }
 
     /// Whether files were read that are not the result any more, of this job or of one of its tasks or steps.
