@@ -395,12 +395,15 @@ impl Saver<'_> {
 
     /// Lists the directory, unless the program is still writing the path or a file that belongs to it.
     async fn finished_moment(&mut self, place: &Place) -> Result<Moment, Obstacle> {
+        // A file that is completed and closed right after the listing has no writer any more, and would pass for a grown log.
+        let before_listing = self.state.writers.clone();
         let moment = place.moment(self.pod).await?;
         if !self.state.has_ended {
             self.check_version(moment.version.clone(), true).await?;
         }
         let is_unfinished = |(name, entry): &(&String, &Entry)| {
-            self.state.writers.of(name, entry).is_some() && !self.is_log(name, entry)
+            let writer = self.state.writers.of(name, entry).or(before_listing.of(name, entry));
+            writer.is_some_and(|writer| !writer.appends) && !self.is_log(name, entry)
         };
         let unfinished = moment.files().find(is_unfinished).map(|(name, _)| name.clone());
         match unfinished {
