@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
-from . import current_dir, downloads, leases, system
+from . import current_dir, downloads, leases, project_upload, system
 from .background import in_thread, iterate, run
 from .connection import Behind, Busy, Connection, message_of
 from .directories import store_directory
@@ -478,12 +478,7 @@ class AsyncClient:
 
         `without` are the paths at which these jobs get other inputs.
         """
-        return await self._store_project(await in_thread(Project, directory, without))
-
-    async def _store_project(self, project: Project) -> StoredFile:
-        stored = await self._store_directory(project)
-        project.note_submit()
-        return stored
+        return (await project_upload.store(self, directory, list(without))).stored
 
     async def _store_data(self, spec: SpecArgs, project: Directory | None) -> None:
         """Stores the local paths in `data`, and adds them to `files_in`. With a project, they begin there."""
@@ -519,13 +514,13 @@ class AsyncClient:
         if "cwd" in spec:
             raise FlockworkError("a job with `project` starts in a copy of the project, so it cannot have `cwd`")
         inputs: dict[str, Any] = dict(spec.get("files_in", {}))
-        project = await in_thread(Project, directory, inputs)
-        # A program with a relative path is sent even if the rules leave it out.
         program = plain_path(command[0]) if command else "/"
-        is_given = project.has(program) or any(f"{program}/".startswith(f"{plain_path(name)}/") for name in inputs)
-        if not is_given and {"", ".."}.isdisjoint(program.split("/")) and (path := project.root / program).is_file():
+        project = await project_upload.store(self, directory, list(inputs), program)
+        # A program with a relative path is sent even if the rules leave it out.
+        is_given = project.has_program or any(f"{program}/".startswith(f"{plain_path(name)}/") for name in inputs)
+        if not is_given and {"", ".."}.isdisjoint(program.split("/")) and (path := Path(directory, program)).is_file():
             inputs[program] = await self._store_with_mode(path)
-        return inputs | {PROJECT: await self._store_project(project)}
+        return inputs | {PROJECT: project.stored}
 
     async def _file_list(self, job: str, params: Mapping[str, int]) -> Any:
         timeout = STORING_TIMEOUT if "running" in params else 2 * LONG_POLL

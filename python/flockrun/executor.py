@@ -753,13 +753,13 @@ class RemoteFunction(Generic[P, R]):
 
     def _executor(self) -> Executor:
         """Returns a new executor if the project has changed. The old one stays open: another thread may be using it."""
-        from .project import Project  # a node may lack its libraries
+        from .project_upload import version_of  # a node may lack its libraries
 
         current, version = self._current, None
         if self._project is not None:
             if current is None:
                 self._project = os.path.abspath(self._project)  # the program may change its directory later
-            version = Project(self._project, other_inputs(self._spec)).version()
+            version = version_of(self._project, other_inputs(self._spec))
         if current is None or current[0] != version:
             current = self._current = version, _FunctionExecutor(project=self._project, **self._spec)
         return current[1]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import shutil
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import system
 from .errors import ClusterUnreachable, FlockworkError
+from .version import VERSION
 
 if TYPE_CHECKING:
     from .client import Client
@@ -31,6 +33,13 @@ def installed_program() -> str | None:
     schemes = ["posix_prefix", "posix_user"]
     directories = [os.path.dirname(sys.executable), *(sysconfig.get_path("scripts", scheme) for scheme in schemes)]
     return shutil.which("flockwork", path=os.pathsep.join(directories)) or shutil.which("flockwork")
+
+
+@functools.cache
+def has_own_version(program: str) -> bool:
+    """Whether the program belongs to the release of this package. One in `PATH` may be older. Blocks."""
+    answer = subprocess.run([program, "--version"], capture_output=True, errors="replace")
+    return answer.stdout.split()[1:2] == [VERSION]
 
 
 def find_program() -> str:

@@ -1,5 +1,6 @@
 """Lists the files, links and directories of a project, as `flockwork submit --project` does.
 
+- These rules serve the pure wheel, which has no program. They get no further features: see `project_upload`.
 - Both give a project the same id, so `cache` and the copies on the nodes serve both.
 - A link that stays within the project stays a link. Any other link is followed, unless it leads to nothing or to a
   directory above it.

@@ -122,7 +122,8 @@ def test_no_byte_is_downloaded_twice(client, tmp_path, monkeypatch):
 def fetch_with(tool, job, to):
     """Returns whether the fetch has succeeded."""
     if tool == "command":
-        return subprocess.run(["flockwork", "fetch", job.id, "--to", to], check=False).returncode == 0
+        command = ["flockwork", "--addr", job._client._addr, "fetch", job.id, "--to", to]
+        return subprocess.run(command, check=False).returncode == 0
     try:
         job.fetch(to=to)
     except flockrun.FlockworkError:

@@ -6,12 +6,13 @@ import random
 import re
 import shutil
 import subprocess
+import sys
 import warnings
 from pathlib import Path
 
 import pytest
 
-from flockrun import Client, FlockworkError, ignore_rules, system
+from flockrun import Client, FlockworkError, ignore_rules, project_upload, system
 from flockrun.program import find_program
 from flockrun.project import Project
 
@@ -51,6 +52,19 @@ PROJECTS = {
         **{"file": "-> ../store/x", "lost": "-> ../none", "above": "-> ..", "../store/back": "-> ../project"},
     },
 }
+
+
+@pytest.fixture(autouse=True)
+def rules(request, monkeypatch) -> str:
+    """Most tests here are about the rules of the pure wheel."""
+    name = getattr(request, "param", "package")
+    if name == "package":
+        monkeypatch.setattr(project_upload, "installed_program", lambda: None)
+    return name
+
+
+with_both_rules = pytest.mark.parametrize("rules", ["package", "program"], indirect=True)
+with_the_program = pytest.mark.parametrize("rules", ["program"], indirect=True)
 
 
 def create(root: Path, entries: dict[str, str | int]) -> Path:
@@ -128,6 +142,7 @@ def test_hidden_entries_of_the_home_stay_and_are_named_once(tmp_path, monkeypatc
         Project(home)
 
 
+@with_both_rules
 def test_other_inputs_replace_their_paths(client: Client, tmp_path: Path) -> None:
     root = create(tmp_path, {"a": "old", "data/x": "old", "b": "b"})
     stored = client.store_project(root, without=["./a", "data/"])
@@ -135,6 +150,7 @@ def test_other_inputs_replace_their_paths(client: Client, tmp_path: Path) -> Non
     assert client.run(["cat", "a", "b"], project=root, files_in={"a": client.store(b"new ")}).stdout == "new b"
 
 
+@with_both_rules
 def test_job_starts_in_a_copy_with_the_path_of_its_node(client: Client, tmp_path: Path, monkeypatch) -> None:
     script = '#!/bin/sh\ncat link; ls -A; echo "[$VIRTUAL_ENV]"'
     root = create(tmp_path, {".gitignore": "build", "build/run": script, "a": "a\n", "link": "-> a", ".env": "s"})
@@ -145,6 +161,7 @@ def test_job_starts_in_a_copy_with_the_path_of_its_node(client: Client, tmp_path
     assert environment != "[/only/here]"
 
 
+@with_both_rules
 def test_fetched_results_and_the_login_stay_here(client: Client, tmp_path: Path, monkeypatch) -> None:
     address = client.nodes()[0]["addresses"]["http"]
     root = create(tmp_path, {"a": "a", "state/flockwork/other": "secret"})
@@ -158,6 +175,7 @@ def test_fetched_results_and_the_login_stay_here(client: Client, tmp_path: Path,
     assert list(Project(root).files) == ["a", "result"]
 
 
+@with_both_rules
 def test_surprises_get_a_warning(client: Client, tmp_path: Path) -> None:
     entries = {".gitignore": "a\n{b\n", "lost": "-> ../none", "../x": "", "out": "-> ../x", "res/old.json": ""}
     root = create(tmp_path / "project", entries)
@@ -167,8 +185,45 @@ def test_surprises_get_a_warning(client: Client, tmp_path: Path) -> None:
         job = client.run(["true"], project=root, files_out=["res/*.json"])
     assert not client.job(job.id).files()
     text = "\n".join(str(warning.message) for warning in caught)
-    for expected in ["line 2 has no effect", "above them: lost", "directory: out", "devices: pipe"]:
-        assert expected in text
+    for expected in ["line 2 has no effect", "above them: .*lost", "directory: .*out", "devices: .*pipe"]:
+        assert re.search(expected, text), text
+
+
+@with_the_program
+@pytest.mark.quick
+def test_installed_program_chooses_the_files(client: Client, tmp_path: Path, monkeypatch, caplog, capfd) -> None:
+    root = create(tmp_path, {".gitignore": "*.log", "a": "a", "b.log": ""})
+    monkeypatch.delattr(project_upload, "Project")
+    with caplog.at_level("INFO", "flockrun"), warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert client.store_project(root) == project_of_program(root)
+    assert "left out of the project: b.log" in caplog.text and not capfd.readouterr().err
+    before = project_upload.version_of(root, [])
+    create(root, {"b.log": "more"})
+    assert project_upload.version_of(root, []) == before
+    create(root, {"a": "b"})
+    assert project_upload.version_of(root, []) != before
+    with pytest.raises(FlockworkError, match="none is not a directory"):
+        client.store_project(root / "none")
+    with pytest.raises(FlockworkError, match="may be secret"):
+        client.store_project(create(root, {"secrets.json": "{}"}))
+
+
+@with_the_program
+def test_output_of_the_python_program_is_not_sent(client: Client, tmp_path: Path) -> None:
+    root = create(tmp_path, {"a": ""})
+    address = client.nodes()[0]["addresses"]["http"]
+    script = f"import flockrun; print(flockrun.Client({address!r}).run(['ls'], project='.').stdout)"
+    with open(root / "log", "w") as log:
+        subprocess.run([sys.executable, "-c", script], cwd=root, stdout=log, check=True)
+    assert (root / "log").read_text().split() == ["a"]
+
+
+def test_program_of_another_release_is_not_asked(client: Client, tmp_path: Path, monkeypatch) -> None:
+    old = create(tmp_path, {"flockwork": "#!/bin/sh\necho flockwork 0.9.0"}) / "flockwork"
+    old.chmod(0o755)
+    monkeypatch.setattr(project_upload, "installed_program", lambda: str(old))
+    assert client.store_project(tmp_path) == project_of_program(tmp_path)
 
 
 def test_wrong_projects_are_refused_before_any_request(tmp_path: Path, closed_port: str) -> None:

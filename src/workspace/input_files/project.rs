@@ -218,12 +218,7 @@ impl Project {
 
     /// Stores the files. Without a client, only computes their ids.
     pub async fn store(&self, client: Option<&Client>) -> Result<StoredProject, Failure> {
-        warn_of_entries("--project", &self.listing);
-        self.warn_once(client.is_none());
-        let (contents, new) = super::store_files(client, &[&self.listing])
-            .await
-            .map_err(|failure| of_option("--project", failure))?
-            .remove(0);
+        let (contents, new) = self.store_files(client).await?;
         let amount = amount_text(contents.tree.files.len(), contents.tree.files.values().map(|file| file.size).sum());
         if client.is_none() {
             note(&format!("the project has {amount}"));
@@ -233,9 +228,31 @@ impl Project {
         self.note_left_out(client.is_none());
         if client.is_some() {
             self.note_changes(&contents.tree.files);
-            self.note_submit();
         }
         Ok(StoredProject { contents, variants: BTreeMap::new() })
+    }
+
+    /// Stores the files and their directory, and prints only warnings.
+    pub(super) async fn store_quietly(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
+        let (contents, _) = self.store_files(client).await?;
+        send_tree(client, contents, false).await.map_err(|failure| of_option("--project", failure))
+    }
+
+    /// Also returns the sizes of the files that the cluster has lacked.
+    async fn store_files(&self, client: Option<&Client>) -> Result<(Contents, BTreeMap<String, u64>), Failure> {
+        warn_of_entries("--project", &self.listing);
+        self.warn_once(client.is_none());
+        let stored = super::store_files(client, &[&self.listing]).await;
+        let stored = stored.map_err(|failure| of_option("--project", failure))?.remove(0);
+        if client.is_some() {
+            self.note_submit();
+        }
+        Ok(stored)
+    }
+
+    /// The paths that a rule leaves out, or that `fetch` has written.
+    pub(super) fn left_out(&self) -> impl Iterator<Item = &String> {
+        self.listing.ignored.iter().chain(&self.listing.collected)
     }
 
     /// Says why `--cache` reuses nothing. A saved plot is enough for that.
