@@ -217,7 +217,7 @@ async fn large_checkpoint_is_available_on_another_node() {
         (&json!("succeeded"), &json!("succeeded")),
         "{ended}"
     );
-    assert_eq!(cluster.output(via, &id).await, first, "{ended}");
+    assert_eq!(cluster.output(via, &id).await, first.repeat(2), "each attempt prints the checksum: {ended}");
 }
 
 #[tokio::test]
