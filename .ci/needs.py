@@ -126,7 +126,7 @@ LONG_NEEDS = {
     "old-kernel": "src/executor/ src/io/os/ tests/cluster/execution/old_kernel/ Cargo.lock",
     "mpi training": "src/executor/ranks/ tests/other_programs/mpi_and_torch/ tests/cluster/jobs/mpi_and_torch",
     "projects local-data everyday": "src/executor/ src/workspace/ src/run/submit/ tests/end_to_end/projects/"
-    " tests/end_to_end/local_data docs/guide/projects",
+    " tests/end_to_end/local_data docs/guide/sync",
     "systemd": "src/setup/add/ src/setup/node/ src/client/settings/node src/node_command/ src/node/start/"
     " src/executor/handover/ tests/platforms/systemd/",
     "new-cluster": "src/setup/add/ src/setup/access/ src/setup/stored_login src/setup/node/addresses/"
@@ -143,7 +143,7 @@ LONG_NEEDS = {
     "long-work": "src/executor/files/checkpoint_path/ src/setup/cluster/ src/cli/jobs/traces"
     " src/protocol/placement/restarts tests/end_to_end/laptop/",
     "guides": "src/setup/add/ src/workspace/input_files/ src/workspace/fetch/ tests/end_to_end/laptop/"
-    " docs/guide/from-a-laptop docs/guide/several-machines docs/guide/test-suites",
+    " docs/guide/from-a-laptop docs/guide/environments docs/guide/test-suites",
     "recipes": "python/flockrun/ src/compat/slurm/ tests/end_to_end/laptop/ docs/use-from/workflow-tools",
     "software": "src/workspace/software/ src/executor/software/ src/client/ python/flockrun/"
     " tests/end_to_end/laptop/",

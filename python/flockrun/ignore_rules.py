@@ -1,6 +1,6 @@
 """Decides which files and directories of a project stay on the user's machine.
 
-The rules are those of `src/workspace/input_files/ignore_rules.rs`, and `docs/guide/projects.md` describes them.
+The rules are those of `src/workspace/input_files/ignore_rules.rs`, and `docs/guide/sync.md` describes them.
 """
 
 from __future__ import annotations

@@ -115,8 +115,8 @@ def main() -> None:
             shutil.copy(tools / "uv", laptop.root / "local/bin")
             laptop.run("mkdir work; printf 'pear\\napple\\n' >work/words.txt")
             follow(laptop, "from-a-laptop.md")
-            follow(laptop, "several-machines.md")
             create_project(laptop, tools)
+            follow(laptop, "environments.md")
             follow(laptop, "test-suites.md")
             check_failed_shard(laptop)
 

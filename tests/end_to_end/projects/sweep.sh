@@ -26,7 +26,7 @@ if [[ ${1:-} != --inside ]]; then
     { python3 -m venv "$dir/venv" && "$dir/venv/bin/pip" install --quiet --disable-pip-version-check uv==0.14.1; } ||
         skip "uv cannot be installed with python3 -m venv and pip"
     # The originals may be below /mnt, which the namespaces cover.
-    cp -r "$dir/venv/bin/uv" "$here" "$here/../../common/laptop_and_nodes.sh" "$here/../../../docs/guide/projects.md" "$dir"
+    cp -r "$dir/venv/bin/uv" "$here" "$here/../../common/laptop_and_nodes.sh" "$here/../../../docs/guide/sync.md" "$dir"
     cp "$flockwork" "$dir/flockwork"
     cd "$dir"
     # All processes end with the namespace.
@@ -85,8 +85,8 @@ laptop 'head -c 9000000 /dev/urandom >corpus.bin; echo KEY=secret >.env; mkdir .
     printf "lr,seed\n0.5,1\n0.5,2\n0.5,3\n0.25,1\n0.25,2\n0.25,3\n" >params.csv'
 [[ ! -e /mnt/project ]] && laptop 'test ! -e /mnt/a' || exit 1
 # Only the nodes have the wheels, so the laptop cannot have the active environment of the manual.
-submit=$(grep '^flockwork submit --project --table' projects.md | sed 's/ -- python / -- uv run /')
-results=$(grep '^flockwork results last' projects.md)
+submit=$(grep '^flockwork submit --project --table' sync.md | sed 's/ -- python / -- uv run /')
+results=$(grep '^flockwork results last' sync.md)
 
 echo "--- the first sweep, while node a is killed: $submit"
 laptop "$submit" &
