@@ -8,7 +8,7 @@
 //! - Each link leads to a file and heading that exist. The site contains only `docs/`, so its pages link to nothing
 //!   else.
 //! - The settings file of the Debian package is valid, and has each setting of a node.
-//! - `docs/SUMMARY.md` lists each page, and the reference has all commands and options.
+//! - `docs/SUMMARY.md` lists each page, and the generated reference has all commands, options, routes and metrics.
 #![allow(
     clippy::disallowed_methods,
     clippy::unwrap_used,
@@ -34,8 +34,8 @@ const ID: &str = "3f2a9c0417be5d6880aa10c2fe49b7d1";
 const NOT_FOUND: i32 = 3;
 
 /// Files that the commands read.
-const FILES: [&str; 8] =
-    ["epochs.sh", "make.sh", "a.txt", "b.txt", "corpus.txt", "urls.txt", "specs.ndjson", "data.csv"];
+const FILES: [&str; 9] =
+    ["epochs.sh", "job.sh", "make.sh", "a.txt", "b.txt", "corpus.txt", "urls.txt", "specs.ndjson", "data.csv"];
 
 /// A Markdown file. The path is relative to the root of the repository.
 struct Page {
@@ -341,7 +341,9 @@ fn program_understands_every_command() {
     let state = home.path().join("state/flockwork");
     fs::create_dir_all(&state).unwrap();
     fs::write(state.join("last"), ID).unwrap();
-    fs::create_dir(home.path().join("notebooks")).unwrap();
+    for name in ["notebooks", "tree"] {
+        fs::create_dir(home.path().join(name)).unwrap();
+    }
     for name in FILES {
         fs::write(home.path().join(name), "{\"command\":[\"true\"]}\n").unwrap();
     }
@@ -516,38 +518,58 @@ fn every_example_test_and_benchmark_exists() {
     }
 }
 
+/// The text that replaces the marker of `part` in its page when the site is built.
+fn generated(page: &str, part: &str) -> String {
+    let marker = format!("<!-- generated: {part} -->");
+    assert!(Page::read(page).text.lines().any(|line| line == marker), "{page} lacks {marker}");
+    let mut generator = Command::new(root().join("docs/generate_reference.py"));
+    let output = generator.arg(part).env("FLOCKWORK_BINARY", env!("CARGO_BIN_EXE_flockwork")).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
 #[test]
-fn reference_names_every_command_and_option() {
+#[ignore = ".ci/run"]
+fn generated_reference_has_every_command_and_option() {
     let home = tempfile::tempdir().unwrap();
     let help = |arguments: &[&str]| String::from_utf8(flockwork(home.path(), "", arguments).stdout).unwrap();
-    let commands = Page::read("docs/reference/commands.md");
-    let settings = Page::read("docs/reference/settings.md");
-    let mut missing = Vec::new();
+    let reference = generated("docs/reference/commands.md", "commands");
     let overview = help(&["--help"]);
     let listed = overview.lines().skip_while(|line| *line != "Get a cluster:").take_while(|line| *line != "Options:");
-    assert!(listed.clone().count() > 50, "{overview}");
     // Continued descriptions have a deeper indentation.
     let listed = listed.filter_map(|line| line.strip_prefix("  ")).filter(|line| !line.starts_with(' '));
-    let spans = commands.code_spans();
-    for name in listed.filter_map(|line| line.split(' ').next()).filter(|name| *name != "help") {
-        if !spans.iter().any(|span| span.split(' ').next() == Some(name)) {
-            missing.push(format!("{}: {name}", commands.path.display()));
-        }
-    }
-    for (command, page) in [("run", &commands), ("submit", &commands), ("node", &settings)] {
-        let spans = page.code_spans();
-        let text = help(&[command, "--help"]);
+    let names: Vec<&str> = listed.filter_map(|line| line.split(' ').next()).filter(|name| *name != "help").collect();
+    assert!(names.len() > 50, "{overview}");
+    for name in names.into_iter().chain(["token create"]) {
+        let section = reference.split("\n### flockwork ").find(|section| section.lines().next() == Some(name));
+        let section = section.unwrap_or_else(|| panic!("the reference lacks the command {name}"));
+        let arguments: Vec<&str> = name.split(' ').chain(["--help"]).collect();
+        let text = help(&arguments);
+        let own_options = text.lines().take_while(|line| *line != "Global options:");
         // Descriptions have a deeper indentation than options.
-        let options = text.lines().filter(|line| !line.starts_with("       ")).map(str::trim_start);
-        let options = options.filter(|line| line.starts_with('-'));
-        let options = options.filter_map(|line| line.split(", ").last()?.split(' ').next());
-        for option in options.filter(|option| *option != "--help") {
-            if !spans.iter().any(|span| span.split(' ').next() == Some(option)) {
-                missing.push(format!("{}: {option} of flockwork {command}", page.path.display()));
-            }
+        let options = own_options.filter(|line| !line.starts_with("       ") && line.trim_start().starts_with('-'));
+        for option in options.filter_map(|line| line.split_whitespace().find(|word| word.starts_with("--"))) {
+            assert!(section.contains(option), "the reference lacks {option} of {name}");
         }
     }
-    assert!(missing.is_empty(), "not described:\n{}", missing.join("\n"));
+    assert_eq!(reference.matches("Global options:").count(), 1);
+}
+
+#[test]
+#[ignore = ".ci/run"]
+fn generated_reference_has_routes_and_metrics() {
+    let endpoints = generated("docs/reference/http.md", "endpoints");
+    let openapi = serde_json::to_value(flockwork_api::openapi()).unwrap();
+    for (path, methods) in openapi["paths"].as_object().unwrap() {
+        for method in methods.as_object().unwrap().keys() {
+            let route = format!("| `{} {path}` |", method.to_uppercase());
+            assert!(endpoints.contains(&route), "the reference lacks {route}");
+        }
+    }
+    assert!(endpoints.contains("/wait` | Wait for the end of a job | `timeout` |"), "{endpoints}");
+    let metrics = generated("docs/reference/metrics.md", "metrics");
+    assert!(metrics.contains("| `flockwork_ready` | gauge | 1 if the node accepts jobs, else 0. |"), "{metrics}");
+    assert!(metrics.contains("| `flockwork_job_wait_seconds` | histogram |"), "{metrics}");
 }
 
 #[test]
