@@ -2,6 +2,7 @@
 //!
 //! - Each page has a directory, nodes and loopback addresses of its own. `flockwork up` and `flockwork node` run until
 //!   the end of the page. A page that starts no nodes uses those of `docs/operations/without-ssh.md`.
+//!   As with a laptop and its hosts, these see neither the files of the user nor those of each other. That needs root.
 //! - Each documented line must appear in the output, in the same order. Rows of tables may change places, and the page
 //!   may leave lines out. Values that differ between runs count as equal: see [`MASKS`].
 //! - A command must fail if the page shows an error, and succeed otherwise.
@@ -52,19 +53,11 @@ const PATIENCE: Duration = Duration::from_secs(90);
 /// Page whose nodes the pages without nodes of their own use.
 pub(crate) const MACHINES: &str = "docs/operations/without-ssh.md";
 
-/// Pages whose nodes see neither the files of the user nor those of each other. This needs root.
-const WITHOUT_SHARED_DISK: [&str; 10] = [
-    "docs/coming-from/parallel.md",
-    "docs/guide/arrays.md",
-    "docs/guide/files.md",
-    "docs/guide/hooks.md",
-    "docs/guide/schedules.md",
-    "docs/guide/sweeps.md",
-    "docs/operations/backup.md",
-    "docs/operations/troubleshooting.md",
-    "docs/reference/arrays.md",
-    "docs/reference/files.md",
-];
+/// The page that tells its readers to use a shared disk, as Slurm does.
+const WITH_SHARED_DISK: &str = "docs/coming-from/slurm.md";
+
+/// An error that pages show, and that does not occur if the nodes share the user's disk.
+const UNSHARED_DIRECTORY_ERROR: &str = "no node shares the current directory";
 
 /// Runs a command in a mount namespace, in which its home directory covers the directory above it.
 const ON_OWN_DISK: &str =
@@ -127,6 +120,7 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"\b\d+ pairs of attempts", "COUNT pairs of attempts"),
         (r"\bsuspected by \d nodes?", "suspected by COUNT nodes"),
         (r"\b(node-\d|[abc])\b", "NODE"),
+        (r"\bNODE:\d+\b", "VECTOR_CLOCK"),
         (r"\b(partitions owned|partitions stored|job records stored|after step) +\d+", "$1 COUNT"),
         // Whether a node has this label depends on the machine.
         (r",?limits=enforced", ""),
@@ -421,6 +415,10 @@ impl Session {
             self.programs = format!("{}/{dir}", self.home.path().display());
             return Ok(());
         }
+        if self.shares_disk && command.output.iter().any(|line| line.contains(UNSHARED_DIRECTORY_ERROR)) {
+            skip(format!("`{}` needs nodes with disks of their own", command.text));
+            return Ok(());
+        }
         let text = self.prepare(&command.text)?;
         let check = |succeeded: bool, output: &str| {
             if succeeded == shows_failure(&command.output) {
@@ -499,14 +497,14 @@ fn run_page(number: usize, page: &Page) -> Result<usize, String> {
         return Ok(0);
     }
     let mut session = Session::new(number);
-    if WITHOUT_SHARED_DISK.iter().any(|path| page.path == Path::new(path)) {
-        let (has_namespaces, why) = session.run("unshare --mount true");
-        session.shares_disk = !has_namespaces;
-        if session.shares_disk {
-            skip(format!("the nodes of {} share a disk: {why}", page.path.display()));
-        }
-    }
     if !texts.iter().any(|text| starts_nodes(text)) && texts.iter().any(|text| needs_nodes(text)) {
+        if page.path != Path::new(WITH_SHARED_DISK) {
+            let (has_namespaces, why) = session.run("unshare --mount true");
+            session.shares_disk = !has_namespaces;
+            if session.shares_disk {
+                skip(format!("the nodes of the manual share a disk: {why}"));
+            }
+        }
         let machines = Page::read(MACHINES);
         for block in machines.blocks().iter().filter(|block| block.language == "sh") {
             session.run_block(block)?;
