@@ -265,6 +265,11 @@ fn without_effect(words: &[String]) -> (Vec<&str>, i32) {
         "run" | "submit" | "parallel" if words.contains(&"--dry-run") => (words, 0),
         // This option has no dry run.
         "run" if words.contains(&"--each-node") => (with_help(&words), 0),
+        // A dry run looks these jobs up.
+        "run" | "submit" if words.contains(&"--after") => (with_help(&words), 0),
+        // These commands need the data of a pipe.
+        "submit" if words.array_windows().any(|pair| *pair == ["--table", "-"]) => (with_help(&words), 0),
+        "secret" if words.contains(&"set") => (with_help(&words), 0),
         "run" | "submit" | "parallel" => ([&words[..1], &["--dry-run"], &words[1..]].concat(), 0),
         // `config show` does not have this option.
         "node" if words.contains(&"--enable-fault-injection") => (with_help(&words), 0),
@@ -331,6 +336,8 @@ fn flockwork(home: &Path, addr: &str, arguments: &[&str]) -> Output {
         command.env_remove(name);
     }
     command.env("FLOCKWORK_ADDR", addr).env("HOME", home).env("XDG_STATE_HOME", home.join("state")).current_dir(home);
+    // The pages pass this variable on with `--env SEED`.
+    command.env("SEED", "7");
     command.args(arguments).stdin(Stdio::null()).output().unwrap()
 }
 
