@@ -6,6 +6,7 @@ use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::crowding::{GateRoom, Program};
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
+use flockwork_model::load::NodeLoad;
 use flockwork_model::member::NodeInfo;
 use flockwork_model::shared_losses::SharedLosses;
 
@@ -20,10 +21,15 @@ impl World {
         let quirks = self.nodes[node].quirks;
         let is_slow = record.submission.task_of.is_some() && quirks.extra_time > 0;
         let was_too_small = quirks.memory_bytes.is_some() && record.memory_kills().any(|kill| kill.was_alone());
+        let was_killed_twice =
+            self.hunger.killed.iter().filter(|run| self.ledger.runs[**run].job == record.id).count() >= 2;
+        let load = NodeLoad::of(info);
+        let jobs_hold_memory = load.free_memory_bytes() < load.without_jobs().free_memory_bytes();
         let is_gated = Program::of(record).and_then(|program| GateRoom::on(info, program)) == Some(0);
         let is_retry_of_failures = record.spec().avoided_nodes.iter().filter(|it| **it == info.node).count() >= 3;
         is_slow
             || was_too_small
+            || was_killed_twice && jobs_hold_memory
             || is_gated && (quirks.swaps || self.has_killed_such_job(record, node))
             || is_retry_of_failures
             || SharedLosses::of(record).excludes_node(info)

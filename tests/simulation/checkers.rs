@@ -134,10 +134,16 @@ impl World {
         }
         let mut until = self.now + RECOVERY_TIMEOUT + self.work_left();
         let deferrals_end = until + MAX_DEFERRAL;
+        let last_answers = self.now + RECOVERY_TIMEOUT / 2;
         let mut waited_seconds = BTreeMap::new();
         loop {
+            let waiting_clients = self.clients.waiting();
             // Nodes do not learn at once that a fault has ended.
             self.run_for(Duration::from_secs(1));
+            // A submit that a client repeats may bring its work only now.
+            if self.now < last_answers && self.clients.waiting() < waiting_clients {
+                until = until.max(self.now + RECOVERY_TIMEOUT + self.work_left());
+            }
             self.resume_held_jobs();
             self.cancel_jobs_that_never_fit();
             self.check_free_capacity_is_used(&mut waited_seconds);
@@ -914,7 +920,14 @@ fn lacks(sealed: &Job, copy: &Job) -> bool {
     if copy.is_final() {
         return false;
     }
-    let content = unsealed(sealed);
+    let mut content = unsealed(sealed);
+    // The success that counts would still count with these flags, and its readers have the right files.
+    if let Some((claim, _)) = sealed.counted_success()
+        && let (Some(own), Some(other)) = (content.attempts.get_mut(&claim), copy.attempts.get(&claim))
+    {
+        own.is_accepted |= other.is_accepted;
+        own.was_read |= other.was_read;
+    }
     let mut both = content.clone();
     both.merge(copy);
     // A seal does not contain the vector clock.

@@ -364,8 +364,8 @@ pub struct Disturbances {
     pub any: bool,
     /// True if there was a fault that can make other nodes suspect a live node.
     pub suspicion: bool,
-    /// When a node has last announced that it leaves. That is no fault, but it changes the ring.
-    pub last_goodbye: Option<Duration>,
+    /// When a node has last announced that it leaves, or has begun or ended a drain. These are no faults.
+    pub last_ring_change: Option<Duration>,
 }
 
 /// How often each kind of fault was injected.
@@ -949,7 +949,7 @@ impl World {
             });
             let text = || format!("n{node} did not finish within {LEAVE_TIMEOUT:?}");
             // Each change of the ring makes a handoff begin again, and its comparisons need some seconds.
-            let earlier = self.disturbances.last_goodbye.replace(self.now);
+            let earlier = self.disturbances.last_ring_change.replace(self.now);
             let has_begun_again = !in_time && earlier.is_some_and(|at| self.now < at + LEAVE_TIMEOUT / 3);
             if !self.disturbances.any && !has_begun_again {
                 self.check("leaving nodes hand off their records", in_time, text);
@@ -1184,6 +1184,9 @@ impl World {
             let process = self.nodes[node].process.as_mut().expect("the node is up");
             if !on && process.peer.membership().me().status != Status::Serving {
                 process.drained_until = Some(self.now);
+            }
+            if on == (process.peer.membership().me().status == Status::Serving) {
+                self.disturbances.last_ring_change = Some(self.now);
             }
             self.call(node, |peer| peer.drain(now, on));
             self.pump(node);
