@@ -1,12 +1,8 @@
-//! Reads specs from JSON, and shortens the errors of the parser.
+//! Measures values as JSON, and shortens the errors of the parser.
 
-use flockwork_model::spec::Spec;
-use flockwork_views::spec_and_unknown_fields;
-use serde_json::Value;
-
-/// Reads a spec, and ignores unknown fields.
-pub fn spec_of(value: &Value) -> serde_json::Result<Spec> {
-    spec_and_unknown_fields(value).map(|(spec, _)| spec).map_err(serde_path_to_error::Error::into_inner)
+/// Returns the bytes that a value, such as a spec, takes in a request.
+pub fn size_of(value: &impl serde::Serialize) -> usize {
+    serde_json::to_vec(value).expect("requests have only maps with text keys").len()
 }
 
 /// Returns the message of an error without its line and column.

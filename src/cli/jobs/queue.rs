@@ -205,7 +205,7 @@ async fn submit_setting(
     let queue = Some(queue::Queue { name: name.to_owned(), limit, for_all: true, rate });
     let spec = Spec { command: vec!["true".to_owned()], name: Some(title), queue, priority, ..Spec::default() };
     check(&spec)?;
-    client.submit(&serde_json::to_value(&spec)?).with_key(&key.unwrap_or_else(random_key)).await?;
+    client.submit(&spec).with_key(&key.unwrap_or_else(random_key)).await?;
     Ok(())
 }
 

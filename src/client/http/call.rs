@@ -18,7 +18,7 @@ use crate::output::error::Failure;
 #[must_use]
 pub struct Call<'a, T> {
     client: &'a Client,
-    request: Request,
+    pub(super) request: Request,
     answer: PhantomData<T>,
 }
 

@@ -6,7 +6,6 @@ use clap::Args;
 use flockwork_model::hook::Trigger;
 use flockwork_model::hook::spec::script_of;
 use flockwork_model::spec::Spec;
-use serde_json::Value;
 
 use crate::output::render::note;
 use crate::settings::config::SettingsFile;
@@ -38,44 +37,47 @@ impl Hooks {
         Self { on_failure: either(&self.on_failure, &weaker.on_failure), on_end: either(&self.on_end, &weaker.on_end) }
     }
 
-    /// The defaults that apply to a job. A job with `restart` takes no `on_failure`, because its crashes do not fail it.
-    pub fn defaults_for(&self, has_restart: bool) -> Self {
-        Self { on_failure: if has_restart { None } else { self.on_failure.clone() }, on_end: self.on_end.clone() }
-    }
-
     /// Replaces the commands of a spec.
     pub fn set_in(&self, spec: Spec) -> Spec {
         let used = |command: &Option<String>| command.clone().filter(|command| !command.is_empty());
         Spec { on_failure: used(&self.on_failure), on_end: used(&self.on_end), ..spec }
     }
 
-    /// The commands that run, with the names of their fields.
-    pub fn fields(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let all = [(Trigger::Failure, &self.on_failure), (Trigger::End, &self.on_end)].into_iter();
-        all.filter_map(|(trigger, command)| Some((trigger.field(), command.as_deref().filter(|it| !it.is_empty())?)))
-    }
-
     /// The paths of the scripts that the commands run.
     pub fn scripts(&self) -> Vec<String> {
-        self.fields().filter_map(|(_, command)| script_of(command)).collect()
+        self.on_failure.iter().chain(&self.on_end).filter_map(|command| script_of(command)).collect()
     }
 
     /// Adds the commands to the specs that lack them, unless these are many single jobs.
-    pub fn add_as_defaults(&self, specs: &mut [Value]) {
-        let applies = specs.len() == 1 || specs.iter().all(|spec| spec["array"].is_object());
-        let defaults = self.defaults_for(specs.iter().any(|spec| spec["restart"] == true));
-        for (field, command) in defaults.fields() {
-            let mut lacking = specs.iter_mut().filter(|spec| spec[field].is_null());
-            if applies {
-                lacking.for_each(|spec| spec[field] = command.into());
-            } else if lacking.next().is_some() {
+    pub fn add_as_defaults(&self, specs: &mut [Spec]) {
+        let applies = specs.len() == 1 || specs.iter().all(|spec| spec.array.is_some());
+        let mut defaults = self.set_in(Spec::default());
+        // A job with `restart` takes no `on_failure`, because its crashes do not fail it.
+        if specs.iter().any(|spec| spec.restart) {
+            defaults.on_failure = None;
+        }
+        if applies {
+            for spec in specs {
+                spec.on_failure = spec.on_failure.take().or(defaults.on_failure.clone());
+                spec.on_end = spec.on_end.take().or(defaults.on_end.clone());
+            }
+            return;
+        }
+        for (trigger, _) in hooks_of(&defaults) {
+            if specs.iter().any(|spec| trigger.command(spec).is_none()) {
+                let field = trigger.field();
                 note(&format!("{field} of the settings file is not used, because it would run for each of these jobs"));
             }
         }
     }
 }
 
+/// The hooks that a spec has, with their commands.
+pub fn hooks_of(spec: &Spec) -> impl Iterator<Item = (Trigger, &str)> {
+    Trigger::ALL.into_iter().filter_map(|trigger| Some((trigger, trigger.command(spec)?)))
+}
+
 /// The paths of the scripts that the hooks of a spec run.
-pub fn scripts_in(spec: &Value) -> impl Iterator<Item = String> {
-    [Trigger::Failure, Trigger::End].into_iter().filter_map(|trigger| script_of(spec[trigger.field()].as_str()?))
+pub fn scripts_in(spec: &Spec) -> impl Iterator<Item = String> {
+    hooks_of(spec).filter_map(|(_, command)| script_of(command))
 }

@@ -43,6 +43,7 @@ use super::follower::{EndedTask, Follower, News};
 use super::halt::{HaltRule, Tally};
 use super::input::TaskInput;
 use super::journal::{Delivery, Journal, Line, NotedTask};
+use super::missing_dir;
 use super::queue::InputQueue;
 use super::report::{OTHER_ERROR, Report};
 use super::results::ResultFiles;
@@ -239,14 +240,6 @@ fn with_advice(failure: Failure, advice: &str) -> Failure {
     if failure.kind == Kind::Unreachable { failure.with_hint(advice) } else { failure }
 }
 
-async fn send(session: &Session, client: &Client, spec: Spec, tasks: &[Rc<Task>]) -> Result<ObjectId, Failure> {
-    let outcomes = super::missing_dir::submit(session, client, spec, tasks).await?;
-    let [outcome] = outcomes.as_slice() else {
-        return Err(Failure::internal("the node did not answer with exactly one job"));
-    };
-    outcome.id()
-}
-
 fn arrival_of(EndedTask { task, job, returned_bytes, .. }: &EndedTask) -> Event {
     let logs = job.attempts.iter().flat_map(|attempt| [attempt.stdout_bytes, attempt.stderr_bytes]).flatten();
     Event::Arrived {
@@ -399,7 +392,7 @@ impl Dispatcher<'_> {
         }
         let (session, client) = (self.session, self.client);
         let sending = arrays.into_iter().map(|(spec, task)| async move {
-            let submitted = send(session, client, spec, &task).await;
+            let submitted = missing_dir::submit(session, client, spec, &task).await;
             (submitted, task)
         });
         let mut refusal = None;
@@ -422,7 +415,7 @@ impl Dispatcher<'_> {
     /// Submits an array, which waits for the end of the array `after`.
     async fn submit(&mut self, spec: Spec, after: Option<ObjectId>, tasks: &[Rc<Task>]) -> Result<ObjectId, Failure> {
         let spec = self.prepare(spec, after, tasks, None).await?;
-        let array = self.follower.during(send(self.session, self.client, spec, tasks)).await?;
+        let array = self.follower.during(missing_dir::submit(self.session, self.client, spec, tasks)).await?;
         self.record(array, after, tasks, false);
         Ok(array)
     }

@@ -9,9 +9,10 @@ use flockwork_client::http::Client;
 use flockwork_client::output::error::Failure;
 use flockwork_client::session::Session;
 use flockwork_model::array::fill_text;
+use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
 use flockwork_run::submit::current_dir::{is_on_no_node, path_in_scripts};
-use flockwork_run::submit::send::{SubmittedJob, submit_all};
+use flockwork_run::submit::send::submit_one;
 
 use super::task::Task;
 
@@ -32,21 +33,21 @@ const DIR_ARGUMENT: usize = 4;
 /// Saves each further block the round trip for the same refusal.
 static IS_ON_NO_NODE: AtomicBool = AtomicBool::new(false);
 
-/// Submits the array of these tasks.
+/// Submits the array of these tasks, and returns its id.
 pub(super) async fn submit(
     session: &Session,
     client: &Client,
     mut spec: Spec,
     tasks: &[Rc<Task>],
-) -> Result<Vec<SubmittedJob>, Failure> {
-    let send = async |spec: &Spec| submit_all(session, client, vec![serde_json::to_value(spec)?], &|_| Ok(())).await;
-    let Some(origin) = &mut spec.cwd_origin else { return send(&spec).await };
+) -> Result<ObjectId, Failure> {
+    let send = async |spec: &mut Spec| submit_one(session, client, spec).await.map(|job| job.view.id);
+    let Some(origin) = &mut spec.cwd_origin else { return send(&mut spec).await };
     let named = path_in_scripts(tasks.iter().map(|task| task.command.as_str()));
     // The script would enter any directory with that path, so only the nodes that have the right one may get the task.
     origin.needed_for = named.clone().or_else(|| origin.path.as_ref().map(|_| ".".to_owned()));
     let can_run_without = named.is_none() && origin.path.is_some();
     if !(can_run_without && IS_ON_NO_NODE.load(Ordering::Relaxed)) {
-        match send(&spec).await {
+        match send(&mut spec).await {
             Err(refusal) if is_on_no_node(&refusal) && can_run_without => IS_ON_NO_NODE.store(true, Ordering::Relaxed),
             Err(refusal) if is_on_no_node(&refusal) => return Err(refusal.with_hint(
                 "add --sync to send it and get the results back, or `--wd ...` to start in an empty one; `--wd .` uses a \
@@ -57,7 +58,7 @@ pub(super) async fn submit(
     }
     spec.cwd_origin = None;
     ".".clone_into(&mut spec.command[DIR_ARGUMENT]);
-    send(&spec).await
+    send(&mut spec).await
 }
 
 /// Prepares a task that enters the current directory itself. `dir` is its path as a text of an array, with escaped braces.

@@ -24,7 +24,7 @@ use flockwork_run::submit::current_dir::{is_on_no_node, path_in_command, path_in
 use flockwork_run::submit::job_options::read_stdin;
 use flockwork_run::submit::piped_input::{Source, fail_for_late_data};
 use flockwork_run::submit::run::run_spec;
-use flockwork_run::submit::send::submit_all;
+use flockwork_run::submit::send::submit_one;
 use jiff::ZonedDateTime;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -104,12 +104,7 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
         say("sbatch", &format!("the job can run on node {}; it was not submitted", names.join(",")));
         return Ok(exit::SUCCESS);
     }
-    let specs = vec![serde_json::to_value(&spec).map_err(Failure::from)?];
-    let outcomes = submit_all(session, &client, specs, &|_| Ok(())).await.map_err(with_slurm_options)?;
-    let [outcome] = outcomes.as_slice() else {
-        return Err(Failure::internal("the node did not answer with exactly one job").into());
-    };
-    let id = outcome.id()?;
+    let id = submit_one(session, &client, &mut spec).await.map_err(with_slurm_options)?.view.id;
     let number =
         JobNumber::of_id(&id.to_string()).ok_or_else(|| Failure::internal(format!("the job id {id} is invalid")))?;
     let answer = if args.parsable { number.to_string() } else { format!("Submitted batch job {number}") };
@@ -139,17 +134,29 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
     note_ignored("srun", &args.flags);
     let name = args.command.first().and_then(|program| Path::new(program).file_name()?.to_str()).unwrap_or("srun");
     let named_path = path_in_command(&args.command);
-    if args.pty {
-        if args.flags.ignored.iter().any(|(name, _)| *name == "jobid") {
-            return Err(Failure::usage("--pty cannot enter the job of --jobid")
-                .with_hint("use `flockwork exec -it ID -- bash`"));
-        }
-        let job = BatchJob { arguments: args.command.clone(), has_terminal: true, ..BatchJob::default() };
-        let spec = Spec { terminal: true, ..spec_of(session, "srun", &args.flags, job, name, named_path).await? };
-        check(&spec)?;
-        return run_spec(session, &spec, true, OnSigterm::Cancel).await.map_err(with_slurm_options);
+    if args.pty && args.flags.ignored.iter().any(|(name, _)| *name == "jobid") {
+        return Err(
+            Failure::usage("--pty cannot enter the job of --jobid").with_hint("use `flockwork exec -it ID -- bash`")
+        );
     }
-    // An `srun` within the job starts the tasks. The job already has the exported variables.
+    let job = if args.pty {
+        BatchJob { arguments: args.command.clone(), has_terminal: true, ..BatchJob::default() }
+    } else {
+        job_with_step(&args, tasks)?
+    };
+    let spec = Spec { terminal: args.pty, ..spec_of(session, "srun", &args.flags, job, name, named_path).await? };
+    check(&spec)?;
+    let code = run_spec(session, spec, true, OnSigterm::Cancel).await.map_err(with_slurm_options)?;
+    if args.pty || args.flags.input.is_some() {
+        return Ok(code);
+    }
+    fail_for_late_data(code)
+        .map_err(|failure| failure.with_hint("--input=all waits for it, and --input=none leaves it out"))
+}
+
+/// Returns a job in which another `srun` starts the tasks.
+fn job_with_step(args: &SrunArgs, tasks: u32) -> Result<BatchJob, Failure> {
+    // The job already has the exported variables.
     let mut step = vec!["srun".to_owned(), format!("--ntasks={tasks}"), "--export=ALL".to_owned()];
     let switches = [("--label", args.label), ("--unbuffered", args.unbuffered), ("--multi-prog", args.multi_prog)];
     step.extend(switches.iter().filter(|(_, is_given)| *is_given).map(|(name, _)| (*name).to_owned()));
@@ -167,15 +174,7 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
         }
         Some(file) => Some(read_stdin(file)?),
     };
-    let job = BatchJob { arguments: [step, args.command.clone()].concat(), input, ..BatchJob::default() };
-    let spec = spec_of(session, "srun", &args.flags, job, name, named_path).await?;
-    check(&spec)?;
-    let code = run_spec(session, &spec, true, OnSigterm::Cancel).await.map_err(with_slurm_options)?;
-    if args.flags.input.is_some() {
-        return Ok(code);
-    }
-    fail_for_late_data(code)
-        .map_err(|failure| failure.with_hint("--input=all waits for it, and --input=none leaves it out"))
+    Ok(BatchJob { arguments: [step, args.command.clone()].concat(), input, ..BatchJob::default() })
 }
 
 /// Words the refusal for a directory that no node has.

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use flockwork_client::json::spec_of;
 use flockwork_client::output::error::{Failure, Outcome, exit};
 use flockwork_client::output::render::note;
 use parking_lot::{Mutex, MutexGuard};
@@ -26,6 +25,7 @@ use flockwork_io::machine::MemoryKills;
 use flockwork_model::array::{numbers_of, range_text, task_spec};
 use flockwork_model::encoding::is_default;
 use flockwork_model::spec::Spec;
+use flockwork_views::spec_and_unknown_fields;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use signal_hook::consts::{SIGKILL, SIGTERM};
@@ -205,9 +205,9 @@ impl Reporter {
 
 /// Runs the tasks of this job. Returns the exit code of the first task that has failed.
 pub(crate) fn run(api: PodApi) -> Outcome {
-    let mut spec = io::read_to_string(io::stdin().lock())
+    let (mut spec, _) = io::read_to_string(io::stdin().lock())
         .map_err(serde_json::Error::io)
-        .and_then(|text| spec_of(&serde_json::from_str(&text)?))
+        .and_then(|text| spec_and_unknown_fields(&serde_json::from_str(&text)?).map_err(|error| error.into_inner()))
         .map_err(|error| Failure::usage(format!("standard input is not the spec of a job: {error}")))?;
     let array = spec.array.take().unwrap_or_default();
     let tasks = array.tasks().map_err(|invalid| Failure::usage(invalid.message))?;
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn job_with_a_heartbeat_timeout_reports_each_second() {
-        let interval = |spec| ReportTimer::of(&spec_of(&spec).unwrap()).interval.as_secs();
+        let interval = |spec| ReportTimer::of(&spec_and_unknown_fields(&spec).unwrap().0).interval.as_secs();
         assert_eq!(interval(json!({"command": ["true"]})), 10);
         assert_eq!(interval(json!({"command": ["true"], "heartbeat_timeout": "5s"})), 1);
     }

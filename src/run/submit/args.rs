@@ -3,18 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
 use flockwork_client::output::error::Failure;
 use flockwork_client::output::json_array::JsonArrayOption;
 use flockwork_model::schedule::{Missed, Overlap, Schedule};
 use flockwork_model::spec::Spec;
 use flockwork_model::time::duration;
 
-use super::file_defaults::FileDefaults;
-use super::job_options::JobOptions;
+use super::job_options::{JobOptions, one_of};
 
 /// `flockwork submit`.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 pub struct SubmitArgs {
     #[command(flatten)]
     pub(super) options: JobOptions,
@@ -56,12 +54,12 @@ pub struct SubmitArgs {
     pub(super) time_zone: Option<String>,
     /// At a planned time, if an earlier run has not ended: skip the new run, replace the earlier one, or allow both
     #[arg(long, value_name = "HOW", default_value = "skip",
-          value_parser = PossibleValuesParser::new(["skip", "replace", "allow"]))]
-    pub(super) overlap: String,
+          value_parser = one_of::<Overlap>(&["skip", "replace", "allow"]))]
+    pub(super) overlap: Overlap,
     /// After the whole cluster was off: run the last missed run, all of them, or none
     #[arg(long, value_name = "WHICH", default_value = "last",
-          value_parser = PossibleValuesParser::new(["last", "all", "none"]))]
-    pub(super) missed: String,
+          value_parser = one_of::<Missed>(&["last", "all", "none"]))]
+    pub(super) missed: Missed,
     /// Run at most this many of the tasks at once
     #[arg(short = 'j', long, visible_alias = "jobs", value_name = "N")]
     pub(super) parallel: Option<u32>,
@@ -84,38 +82,49 @@ pub struct SubmitArgs {
     #[arg(long)]
     pub(super) dry_run: bool,
     #[command(flatten)]
-    json_array: JsonArrayOption,
+    pub(super) json_array: JsonArrayOption,
     /// The program and its arguments
     #[arg(value_name = "CMD", required_unless_present = "file", trailing_var_arg = true)]
     pub(super) command: Vec<String>,
+    #[arg(skip)]
+    pub(super) mode: Mode,
 }
 
-/// Returns the schedule that the options describe, if there is one.
-pub(super) fn schedule(args: &SubmitArgs) -> Option<Schedule> {
-    let SubmitArgs { cron, every, time_zone, .. } = args;
-    (cron.is_some() || every.is_some()).then(|| Schedule {
-        cron: cron.clone(),
-        every: *every,
-        time_zone: time_zone.clone(),
-        overlap: match args.overlap.as_str() {
-            "replace" => Overlap::Replace,
-            "allow" => Overlap::Allow,
-            _ => Overlap::Skip,
-        },
-        missed: match args.missed.as_str() {
-            "all" => Missed::All,
-            "none" => Missed::None,
-            _ => Missed::Last,
-        },
-    })
+/// How the user stays in touch with the jobs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// `submit` and `run --detach`.
+    #[default]
+    Unattended,
+    /// `run`.
+    Attached,
+    /// `run --tty`.
+    Terminal,
+    /// `run --each-node`.
+    EachNode,
 }
 
-/// Adds the options that concern the tasks of an array.
-pub(super) fn with_limits(args: &SubmitArgs, spec: Spec) -> Spec {
-    Spec { parallel: args.parallel, halt: args.halt.clone(), ..spec }
-}
+impl SubmitArgs {
+    /// Returns the schedule that the options describe, if there is one.
+    pub(super) fn schedule(&self) -> Option<Schedule> {
+        let Self { every, overlap, missed, .. } = *self;
+        let schedule = Schedule { cron: self.cron.clone(), time_zone: self.time_zone.clone(), every, overlap, missed };
+        (self.cron.is_some() || every.is_some()).then_some(schedule)
+    }
 
-pub(super) fn file_defaults(args: &SubmitArgs) -> Result<FileDefaults, Failure> {
-    let options = Spec { schedule: schedule(args).map(Box::new), ..with_limits(args, args.options.spec(Vec::new())?) };
-    FileDefaults::new(&options, args.tasks_per_job)
+    /// Whether the tasks come from the lines of a file.
+    pub(super) fn is_list(&self) -> bool {
+        self.arg_file.is_some() || self.table.is_some()
+    }
+
+    /// Returns the spec that the arguments describe, without tasks. With `-f`, it has no command.
+    pub(super) fn spec(&self) -> Result<Spec, Failure> {
+        self.spec_with(&self.options)
+    }
+
+    /// Like [`spec`](Self::spec), with other options for the job.
+    pub(super) fn spec_with(&self, options: &JobOptions) -> Result<Spec, Failure> {
+        let job = options.spec(self.command.clone())?;
+        Ok(Spec { parallel: self.parallel, halt: self.halt.clone(), schedule: self.schedule().map(Box::new), ..job })
+    }
 }

@@ -15,7 +15,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use flockwork_client::json::spec_of;
 use flockwork_client::output::error::{Failure, Kind};
 use flockwork_client::output::render::printable;
 use flockwork_model::array::fill_text;
@@ -23,7 +22,6 @@ use flockwork_model::shell::{possible_commands, possible_values, words};
 use flockwork_model::spec::{CwdOrigin, Spec};
 use flockwork_views::CHECK_CWD_HEADER;
 use globset::Glob;
-use serde_json::Value;
 
 /// After so many words, a search lists their directories, because each further word could cost a request to a file server.
 const MAX_SINGLE_LOOKUPS: usize = 1_000;
@@ -60,25 +58,27 @@ pub fn origin(needed_for: Option<String>) -> Option<Box<CwdOrigin>> {
     Some(Box::new(CwdOrigin { directory, needed_for, path: None }))
 }
 
-/// Takes the `cwd_origin` out of the specs if they all have the same, because it travels in a header.
-pub(super) fn take_origin(specs: &mut [Value]) -> Result<Option<CwdOrigin>, Failure> {
-    let Some(first) = specs.first().filter(|first| first["cwd_origin"].is_object()) else { return Ok(None) };
-    if specs.iter().any(|spec| spec["cwd_origin"] != first["cwd_origin"]) {
+/// Takes the `cwd_origin` out of the specs if they all have the same, and notes in it a path that their commands name.
+///
+/// It travels in a header, because a full array has no space for that path.
+pub(super) fn take_origin(specs: &mut [Spec]) -> Result<Option<Box<CwdOrigin>>, Failure> {
+    let Some(first @ Spec { cwd_origin: Some(origin), .. }) = specs.first() else { return Ok(None) };
+    if specs.iter().any(|spec| spec.cwd_origin != first.cwd_origin) {
         return Ok(None);
     }
-    if first["cache"] == true {
+    if first.cache {
         return Err(Failure::usage("--cache cannot see changes of the files in the current directory").with_hint(
             "add --sync, which compares them, or --own-dir if the job needs none; with `--cwd .`, the job starts here \
              and an edit does not run it again",
         ));
     }
-    let mut origin: CwdOrigin = serde_json::from_value(first["cwd_origin"].clone())?;
-    if first["cwd_optional"] == true {
+    let mut origin = origin.clone();
+    if first.cwd_optional {
         let mut search = Search::of(Path::new("."));
-        origin.needed_for = specs.iter().find_map(|spec| find_in_spec(&mut search, &spec_of(spec).ok()?));
+        origin.needed_for = specs.iter().find_map(|spec| find_in_spec(&mut search, spec));
     }
-    for fields in specs.iter_mut().filter_map(Value::as_object_mut) {
-        fields.remove("cwd_origin");
+    for spec in specs {
+        spec.cwd_origin = None;
     }
     Ok(Some(origin))
 }
@@ -98,12 +98,12 @@ pub(super) fn refusal(path: &str, is_schedule: bool) -> Failure {
 }
 
 /// Lets a job start in an empty directory on a node that lacks its `cwd`.
-pub(super) fn make_optional(spec: &mut Value) {
+pub(super) fn make_optional(spec: &mut Spec) {
     // An optional `cwd` has no placeholders, so its braces are not escaped.
-    if let (Some(dir), true) = (spec["cwd"].as_str(), spec["array"].is_object()) {
-        spec["cwd"] = fill_text(dir, "", "").into();
+    if let (Some(dir), Some(_)) = (&mut spec.cwd, &spec.array) {
+        *dir = fill_text(dir, "", "");
     }
-    spec["cwd_optional"] = true.into();
+    spec.cwd_optional = true;
 }
 
 fn find_in_spec(search: &mut Search<'_>, spec: &Spec) -> Option<String> {
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn command_needs_the_directory_if_a_word_names_something_there() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/common/commands_with_paths.json");
-        let cases: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+        let cases: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         for file in cases["files"].as_array().unwrap() {
             let path = dir.path().join(file.as_str().unwrap());

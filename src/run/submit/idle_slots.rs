@@ -4,26 +4,19 @@
 
 use flockwork_client::cluster::members;
 use flockwork_client::http::Client;
-use flockwork_client::json::spec_of;
 use flockwork_client::output::render::warn;
 use flockwork_model::array::{Array, MAX_TASKS};
 use flockwork_model::member::Status;
 use flockwork_model::spec::Spec;
 use flockwork_views::NodeView;
-use serde_json::Value;
 
 /// With several jobs for each slot, few slots idle while the last jobs run.
 const JOBS_PER_SLOT: usize = 4;
 
 /// Asks for the nodes only if a spec has a large array. Without their answer, the submit goes on without advice.
-pub(super) async fn advise(client: &Client, specs: &[Value]) {
-    let with_range = specs.iter().filter(|spec| spec["array"]["range"].is_string() || spec["steps"].is_array());
-    let specs: Vec<Spec> = with_range.flat_map(spec_of).collect();
-    let mut all: Vec<&Spec> = specs.iter().collect();
-    for step in specs.iter().flat_map(|spec| &spec.steps) {
-        all.push(&step.spec);
-    }
-    for spec in all {
+pub(super) async fn advise(client: &Client, specs: &[Spec]) {
+    let steps = specs.iter().flat_map(|spec| &spec.steps);
+    for spec in specs.iter().chain(steps.map(|step| &step.spec)) {
         let Some(array) = spec.array.as_deref().and_then(with_default_grouping) else { continue };
         let Ok(nodes) = members(client).await else { return };
         let serving = nodes.iter().filter(|node| node.is_live() && node.status != Status::Draining);

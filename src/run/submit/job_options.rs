@@ -3,25 +3,27 @@
 //! The spec is the one that the HTTP interface accepts. `--dry-run` prints exactly what would be sent, so its output
 //! can be saved in a file and submitted with `--file`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use flockwork_client::jobs::names::{Intent, Named, full_id};
 use flockwork_client::jobs::work::Works;
+use flockwork_client::json;
 use flockwork_client::output::error::{Failure, Kind};
 use flockwork_client::session::Session;
 use flockwork_client::settings::hooks::Hooks;
 use flockwork_client::settings::values::{key_value, named_resource};
-use flockwork_model::dependency::Dependency;
+use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::file::{plain_path, plain_pattern};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
+use flockwork_model::roster::Role;
 use flockwork_model::service::{Check, Service, parse_name};
 use flockwork_model::spec::{
     Backoff, Driver, Durability, Limit, MAX_SPEC_BYTES, OnPartition, Pull, Spec, Stdin, is_mpi_launcher,
@@ -31,13 +33,13 @@ use flockwork_workspace::input_files;
 use flockwork_workspace::input_files::leases::with_short_lease;
 use flockwork_workspace::input_files::{InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
 use flockwork_workspace::software::{SentSoftware, SoftwareSender, environments_among};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::context::SubmitContext;
 use super::doubts::job_memory;
 
 /// The options that describe a job.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Job")]
 pub(crate) struct JobOptions {
     /// A name for people; it need not be unique
@@ -61,8 +63,8 @@ pub(crate) struct JobOptions {
     secrets: Vec<String>,
     /// Let the job use flockwork until it ends: read jobs, or also submit some. A job that runs as the user of the node can
     /// do so in any case
-    #[arg(long, value_name = "ROLE", value_parser = PossibleValuesParser::new(["read", "submit"]))]
-    api: Option<String>,
+    #[arg(long, value_name = "ROLE", value_parser = one_of::<Role>(&["read", "submit"]))]
+    api: Option<Role>,
     /// Permissions that new files do not get, in octal, such as 027 [default: as for the node]
     #[arg(long, value_name = "OCTAL")]
     umask: Option<String>,
@@ -93,8 +95,9 @@ pub(crate) struct JobOptions {
     software: Option<SentSoftware>,
     #[arg(skip)]
     input_environments: Vec<PathBuf>,
+    /// The paths that the options take out of the project, and the files that describe the jobs, such as a table.
     #[arg(skip)]
-    taken_out: TakenOut,
+    pub(super) taken_out: TakenOut,
     /// Send a file or directory to the job, which then starts in a directory of its own. NAME is its path there. With
     /// --arg-file or --array, {} stands for the file or directory of each task. May be repeated
     #[arg(long = "in", value_name = "[NAME=]PATH")]
@@ -109,7 +112,13 @@ pub(crate) struct JobOptions {
     #[arg(long, value_name = "NAME=ID", value_parser = key_value)]
     files_from: Vec<(String, String)>,
     #[arg(skip)]
-    source_groups: Vec<Vec<flockwork_model::id::ObjectId>>,
+    source_groups: Vec<Vec<ObjectId>>,
+    /// The jobs of `--files-from`, by the names of their directories.
+    #[arg(skip)]
+    sources: Vec<(String, ObjectId)>,
+    /// The jobs of `--after` and `--files-from`.
+    #[arg(skip)]
+    dependencies: Vec<Dependency>,
     /// Keep the files that match this pattern, such as 'plots/*.png'; `flockwork fetch` copies them. May be repeated
     #[arg(long = "out", value_name = "PATTERN")]
     files_out: Vec<String>,
@@ -169,7 +178,7 @@ pub(crate) struct JobOptions {
     /// Keep the job running: start it again after any end but a cancel, also after exit code 0, without a limit.
     /// --backoff sets the pause
     #[arg(long)]
-    pub(super) restart: bool,
+    restart: bool,
     /// How often a failed job is tried again
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     retries: u32,
@@ -205,7 +214,7 @@ pub(crate) struct JobOptions {
     /// Start the job only while fewer than N jobs of this queue run in the whole cluster. Without N, its jobs run one
     /// after the other
     #[arg(long, value_name = "QUEUE[=N]")]
-    pub(super) queue: Option<Queue>,
+    queue: Option<Queue>,
     /// List this network service while the job runs, for `flockwork services`. The job listens on the TCP port on all
     /// addresses of its node. May be repeated
     #[arg(long, value_name = "NAME=PORT", value_parser = service)]
@@ -229,22 +238,22 @@ pub(crate) struct JobOptions {
     stop_grace: Option<Duration>,
     /// How many replicas must have stored the job before the submit is acknowledged
     #[arg(long, value_name = "HOW", default_value = "majority",
-          value_parser = PossibleValuesParser::new(["one", "majority", "all"]))]
-    durability: String,
+          value_parser = one_of::<Durability>(&["one", "majority", "all"]))]
+    durability: Durability,
     /// If a node cannot reach a majority of the nodes: keep running the job, or stop it and wait
-    #[arg(long, value_name = "HOW", default_value = "run", value_parser = PossibleValuesParser::new(["run", "pause"]))]
-    on_partition: String,
+    #[arg(long, value_name = "HOW", default_value = "run", value_parser = one_of::<OnPartition>(&["run", "pause"]))]
+    on_partition: OnPartition,
     /// Run the job as a process, or as a Docker container [default: process, or container if --image is given]
     #[arg(long, value_name = "DRIVER",
-          value_parser = PossibleValuesParser::new(["process", "container"]))]
-    driver: Option<String>,
+          value_parser = one_of::<Driver>(&["process", "container"]))]
+    driver: Option<Driver>,
     /// Container image. The container shares the network of its node
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// When to fetch the image: if the node does not have it, before every attempt, or never
     #[arg(long, value_name = "WHEN", default_value = "missing",
-          value_parser = PossibleValuesParser::new(["missing", "always", "never"]))]
-    pull: String,
+          value_parser = one_of::<Pull>(&["missing", "always", "never"]))]
+    pull: Pull,
 }
 
 /// Finds the jobs for which a new one waits. A part of a long list is refused, because its success would start that job.
@@ -259,44 +268,48 @@ async fn find_whole(session: &Session, text: &str, intent: Intent) -> Result<Nam
 }
 
 /// Whether an array did not succeed, but gives a reader all files from its retries. The node reports an unknown job.
-async fn is_repaired(works: &mut Works<'_>, id: &str) -> Result<bool, Failure> {
+async fn is_repaired(works: &mut Works<'_>, id: ObjectId) -> Result<bool, Failure> {
     let Ok(job) = works.client.job(id).await else { return Ok(false) };
     Ok(job.is_array() && matches!(job.state, JobState::Failed | JobState::Cancelled) && works.is_repaired(&job).await?)
 }
 
 impl JobOptions {
-    /// Replaces the names of jobs in `--after` and `--files-from` by their full ids. Asks a node if only the beginning of
-    /// an id is given. A job that uses the files of another one starts after it.
+    /// Finds the jobs of `--after` and `--files-from`. Asks a node unless their full ids are given. A job that uses the
+    /// files of another one starts after it.
     pub(crate) async fn resolve_dependencies(&mut self, session: &Session) -> Result<(), Failure> {
-        for text in std::mem::take(&mut self.after) {
-            let (job, condition) = text.split_once(':').unwrap_or((&text, "ok"));
+        for text in &self.after {
+            let (job, condition) = text.split_once(':').unwrap_or((text, "ok"));
             let jobs = find_whole(session, job, Intent::Await).await?.ids();
             if jobs.len() > 1 && condition == "failed" {
                 return Err(Failure::usage(format!("--after {text}: `{job}` is a list in {} arrays", jobs.len()))
                     .with_hint(format!("name the id of one array, or use {job}:any")));
             }
             for job in jobs {
-                self.after.push(format!("{}:{condition}", full_id(&session.client()?, &job).await?));
+                let text = format!("{}:{condition}", full_id(&session.client()?, &job).await?);
+                self.dependencies.push(text.parse().map_err(|why| Failure::usage(format!("--after {text}: {why}")))?);
             }
         }
-        let mut sources = BTreeMap::new();
-        for (name, job) in &mut self.files_from {
+        for (name, text) in &self.files_from {
             let client = session.client()?;
             let mut works = Works::new(&client);
-            let mut ids = find_whole(session, job, Intent::Source).await?.with_all_rows(&mut works).await?;
-            ids[0] = full_id(&client, &ids[0]).await?.to_string();
-            (*name, *job) = (plain_path(name), ids[0].clone());
-            if sources.insert(name.clone(), job.clone()).is_some_and(|other| other != *job) {
+            let mut ids = Vec::new();
+            for id in find_whole(session, text, Intent::Source).await?.with_all_rows(&mut works).await? {
+                ids.push(full_id(&client, &id).await?);
+            }
+            let name = plain_path(name);
+            if self.sources.iter().any(|(other, job)| *other == name && *job != ids[0]) {
                 return Err(Failure::usage(format!("--files-from: two jobs have the NAME `{name}`")));
             }
-            for id in &ids {
-                if !self.after.iter().any(|after| after.starts_with(id)) {
-                    let condition = if is_repaired(&mut works, id).await? { "any" } else { "ok" };
-                    self.after.push(format!("{id}:{condition}"));
+            self.sources.push((name, ids[0]));
+            for &job in &ids {
+                if !self.dependencies.iter().any(|after| after.job == job) {
+                    let is_repaired = is_repaired(&mut works, job).await?;
+                    let condition = if is_repaired { Condition::Ended } else { Condition::Succeeded };
+                    self.dependencies.push(Dependency { job, condition });
                 }
             }
             if ids.len() > 1 {
-                self.source_groups.push(ids.iter().flat_map(|id| id.parse()).collect());
+                self.source_groups.push(ids);
             }
         }
         Ok(())
@@ -310,13 +323,10 @@ impl JobOptions {
         if starts_elsewhere && !sends_files {
             return Ok(());
         }
-        let mut awaited = Vec::new();
-        for Dependency { job, .. } in self.after.iter().filter_map(|text| text.parse().ok()) {
-            // `--files-from` passes the files on within the cluster.
-            let is_source = self.files_from.iter().any(|(_, source)| *source == job.to_string());
-            if !is_source && !self.source_groups.iter().flatten().any(|source| *source == job) {
-                awaited.push(job);
-            }
+        let mut awaited: Vec<ObjectId> = self.dependencies.iter().map(|after| after.job).collect();
+        // `--files-from` passes the files on within the cluster.
+        for source in self.sources.iter().map(|(_, job)| job).chain(self.source_groups.iter().flatten()) {
+            awaited.retain(|job| job != source);
         }
         super::awaited_files::check(session, &awaited).await
     }
@@ -334,7 +344,7 @@ impl JobOptions {
             Check::Http(path) => Some(path),
             Check::Tcp => None,
         });
-        let sources = self.files_from.iter_mut().map(|(name, _)| name);
+        let sources = self.sources.iter_mut().map(|(name, _)| name);
         let inputs = self.inputs.iter_mut().chain(&mut self.data).map(InputFile::text_mut);
         single
             .into_iter()
@@ -347,35 +357,9 @@ impl JobOptions {
             .chain(&mut self.checkpoint)
     }
 
-    /// Names a file that describes the jobs, such as a table. A change of it must not change the project.
-    pub(crate) fn leave_out_of_project(&mut self, path: &str) {
-        self.taken_out.local.push(path.into());
-    }
-
-    /// The paths that the options take out of the project. Call this after the inputs were stored.
-    pub(crate) fn taken_out(&self) -> &TakenOut {
-        &self.taken_out
-    }
-
-    /// Stores the files of `--in`, `--data` and `--project`, or only computes their ids for a dry run. `tasks` are those of
-    /// an array.
-    pub(crate) async fn store_inputs(
-        &mut self,
-        session: &Session,
-        is_dry_run: bool,
-        command: &[String],
-        tasks: &[Task],
-    ) -> Result<(), Failure> {
-        let project = ProjectKind::of_options(self.project, self.sync);
-        self.store(session, is_dry_run, command, tasks, project).await
-    }
-
-    /// Stores the files of `--in` and `--data` for a flow. Its project depends on the steps, and is stored with their files.
-    pub(crate) async fn store_inputs_of_flow(&mut self, session: &Session, is_dry_run: bool) -> Result<(), Failure> {
-        self.store(session, is_dry_run, &[], &[], None).await
-    }
-
-    async fn store(
+    /// Stores the files of `--in`, `--data` and the `project`, or only computes their ids for a dry run. `tasks` are those
+    /// of an array.
+    pub(super) async fn store_inputs(
         &mut self,
         session: &Session,
         is_dry_run: bool,
@@ -423,7 +407,7 @@ impl JobOptions {
         &self,
         session: &Session,
         is_dry_run: bool,
-        specs: Vec<&mut Value>,
+        specs: impl Iterator<Item = &mut Spec>,
     ) -> Result<(), Failure> {
         if self.project || self.sync {
             let mut sender = self.software_sender(session, is_dry_run)?;
@@ -436,13 +420,8 @@ impl JobOptions {
 
     /// Returns a spec with only the fields on which the software of the job depends.
     fn needs(&self) -> Spec {
-        let driver = match self.driver.as_deref() {
-            Some("container") => Driver::Container,
-            None if self.image.is_some() => Driver::Container,
-            _ => Driver::Process,
-        };
         Spec {
-            driver,
+            driver: self.driver.unwrap_or(if self.image.is_some() { Driver::Container } else { Driver::Process }),
             env: self.env.iter().cloned().collect(),
             secrets: self.secrets.iter().cloned().collect(),
             gpus: self.gpus.or(self.gpu_mem.map(|_| Gpus { millis: 1_000 })).unwrap_or_default(),
@@ -478,19 +457,8 @@ impl JobOptions {
             return Err(Failure::usage(format!("{option} takes no value, such as `{dir}`"))
                 .with_hint("it sends the current directory, so change to the one that the job needs"));
         }
-        let durability = match self.durability.as_str() {
-            "one" => Durability::One,
-            "all" => Durability::All,
-            _ => Durability::Majority,
-        };
-        let Spec { driver, env, secrets, gpus, .. } = self.needs();
-        let wrong = |text: &String, error: String| Failure::usage(format!("--after {text}: {error}"));
-        let after = self.after.iter().map(|text| text.parse().map_err(|error| wrong(text, error)));
-        let source = |(name, job): &(String, String)| match job.parse::<ObjectId>() {
-            Ok(id) => Ok((name.clone(), id)),
-            Err(error) => Err(Failure::usage(format!("--files-from {name}={job}: {error}"))),
-        };
-        let mut context = SubmitContext::read(driver, self.cwd.as_deref(), &env)?;
+        let needs = self.needs();
+        let mut context = SubmitContext::read(needs.driver, self.cwd.as_deref(), &needs.env)?;
         let has_own_dir = self.own_dir || self.checkpoint.is_some();
         if has_own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
             (context.cwd, context.cwd_optional) = (None, false);
@@ -504,21 +472,18 @@ impl JobOptions {
             launcher: self.launcher || self.nodes.is_some() && is_mpi_launcher(&command),
             command,
             name: self.name.clone(),
-            env,
             cwd,
             cwd_optional,
             cwd_origin: if cwd_optional { super::current_dir::origin(None) } else { None },
             submitter_env,
             user: self.user.clone(),
-            secrets,
-            api: self.api.as_ref().and_then(|role| role.parse().ok()),
+            api: self.api,
             umask: self.umask.clone(),
             limits: self.limit.iter().copied().collect(),
             stdin: self.input().map(read_stdin).transpose()?,
             cpus: self.cpus.unwrap_or_default(),
             memory: self.mem.unwrap_or_default(),
             slots: self.slots,
-            gpus,
             resources: self.resources.iter().cloned().collect(),
             require: required_labels(&self.require),
             timeout: self.timeout,
@@ -528,7 +493,7 @@ impl JobOptions {
             restart: self.restart,
             retries: self.retries,
             backoff: self.backoff,
-            no_retry_on: self.no_retry_on.iter().copied().collect::<BTreeSet<_>>(),
+            no_retry_on: self.no_retry_on.iter().copied().collect(),
             lost_limit: self.lost_limit,
             lost_after: self.lost_after,
             key: self.key.clone(),
@@ -538,32 +503,25 @@ impl JobOptions {
             hold: self.hold,
             preemptible: self.preemptible,
             stop_grace: self.stop_grace,
-            after: after.collect::<Result<Vec<Dependency>, Failure>>()?,
+            after: self.dependencies.clone(),
             queue: self.queue.clone(),
-            durability,
-            on_partition: if self.on_partition == "pause" { OnPartition::Pause } else { OnPartition::Run },
-            driver,
+            durability: self.durability,
+            on_partition: self.on_partition,
             image: self.image.clone(),
-            pull: match self.pull.as_str() {
-                "always" => Pull::Always,
-                "never" => Pull::Never,
-                _ => Pull::Missing,
-            },
-            handler: None,
-            payload: None,
-            files_from: self.files_from.iter().map(source).collect::<Result<_, _>>()?,
+            pull: self.pull,
+            files_from: self.sources.iter().cloned().collect(),
             files_in: self.stored.files_in.clone(),
             files_out: self.files_out.clone(),
             cache: self.cache,
             data: self.stored.data.clone(),
             keep_output: self.keep_output.clone(),
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
-            ..self.hooks.set_in(Spec::default())
+            gpu_memory: self.gpu_mem,
+            source_groups: self.source_groups.clone(),
+            sync: self.sync,
+            checkpoint: self.checkpoint.clone(),
+            ..self.hooks.set_in(needs)
         };
-        spec.gpu_memory = self.gpu_mem;
-        spec.source_groups.clone_from(&self.source_groups);
-        spec.sync = self.sync;
-        spec.checkpoint.clone_from(&self.checkpoint);
         if let Some(software) = &self.software {
             software.add_to(&mut spec);
         }
@@ -576,6 +534,13 @@ impl JobOptions {
 pub(super) fn tidy_paths(spec: &mut Spec) {
     spec.files_out = spec.files_out.iter().map(|pattern| plain_pattern(pattern)).collect();
     spec.checkpoint = spec.checkpoint.as_deref().map(plain_path);
+}
+
+/// Reads a value of an enum by its name in a spec. `--help` lists the `names`.
+pub(super) fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
+    names: &'static [&'static str],
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new(names).try_map(|name| serde_json::from_value(name.into()))
 }
 
 /// Reads `NAME=PORT`.
@@ -609,7 +574,7 @@ pub fn read_stdin(from: &str) -> Result<Stdin, Failure> {
     let length = content.len();
     let input = Stdin(content);
     // Line ends and binary data take more space in the JSON of the spec than in the file.
-    if length > MAX_SPEC_BYTES || serde_json::to_vec(&input)?.len() > MAX_SPEC_BYTES {
+    if length > MAX_SPEC_BYTES || json::size_of(&input) > MAX_SPEC_BYTES {
         let name = if from == "-" { "standard input" } else { from };
         let more = if length > MAX_SPEC_BYTES { "" } else { ", and line ends and binary data take more space there" };
         let limit = MAX_SPEC_BYTES >> 20;

@@ -6,7 +6,6 @@ use flockwork_client::output::error::Failure;
 use flockwork_client::spec_check::check;
 use flockwork_model::array::{fill_text, has_line};
 use flockwork_model::spec::{Spec, Stdin};
-use serde_json::Value;
 
 use super::lines::{has_line_in_option, job_of_line};
 
@@ -15,30 +14,19 @@ fn input_text(template: &Spec) -> Option<&str> {
     str::from_utf8(&template.stdin.as_ref()?.0).ok()
 }
 
-/// Returns a spec for each line that is not blank.
-pub(super) fn specs(template: &Spec, lines: &[String]) -> Result<Vec<Value>, Failure> {
-    let checked = |at: usize| {
-        let spec = spec_of_line(template, lines, at)?;
-        check(&spec)?;
-        Ok(serde_json::to_value(&spec)?)
-    };
-    (0..lines.len()).filter(|at| !lines[*at].trim().is_empty()).map(checked).collect()
-}
-
-/// Returns the spec for the line with the index `at`.
-fn spec_of_line(template: &Spec, lines: &[String], at: usize) -> Result<Spec, Failure> {
-    let (line, number) = (&lines[at], u32::try_from(at + 1).unwrap_or(u32::MAX));
-    let fill = |text: &str| fill_text(text, line, &number.to_string());
-    let mut spec = job_of_line(template, number, line)?;
+/// Returns the job for the line with this number.
+pub(super) fn spec_of_line(template: &Spec, number: u32, line: String) -> Result<Spec, Failure> {
+    let fill = |text: &str| fill_text(text, &line, &number.to_string());
+    let mut spec = job_of_line(template, number, &line)?;
     // Only tasks get variables with their line and number.
     spec.env = template.env.iter().map(|(name, value)| (fill(name), fill(value))).collect();
-    spec.key = template.key.as_ref().map(|key| format!("{key}/{number}"));
     if let Some(text) = input_text(template) {
         spec.stdin = Some(Stdin(fill(text).into_bytes()));
     }
     let texts = template.command.iter().chain(template.env.values()).map(String::as_str);
     if !texts.chain(input_text(template)).any(has_line) && !has_line_in_option(template) {
-        spec.command.push(line.clone());
+        spec.command.push(line);
     }
+    check(&spec)?;
     Ok(spec)
 }

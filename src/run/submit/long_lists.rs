@@ -3,7 +3,6 @@
 //! With `--parallel` or `--halt`, each array waits for the one before it. The nodes then keep the limits without the client.
 
 use flockwork_client::http::Client;
-use flockwork_client::json::spec_of;
 use flockwork_client::output::error::Failure;
 use flockwork_client::output::render::note;
 use flockwork_client::session::Session;
@@ -14,9 +13,8 @@ use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
 use flockwork_views::JobView;
-use serde_json::Value;
 
-use super::send::{SubmittedJob, print_submitted, submit_all};
+use super::send::{Answer, print_submitted, submit_all};
 
 /// A longer list gets a warning.
 const MAX_USUAL_JOBS: usize = 1_000_000;
@@ -81,53 +79,46 @@ impl GrowingList {
 }
 
 /// Returns how each array must end before the next one starts. `None` if the arrays may run at once.
-///
-/// # Errors
-/// The rule of `--halt` counts tasks, and no array knows the counts of the others.
-pub(super) fn condition(template: &Spec, arrays: usize) -> Result<Option<Condition>, Failure> {
-    let Some(rule) = &template.halt else { return Ok(template.parallel.map(|_| Condition::Ended)) };
+pub(super) fn condition(array: &Spec) -> Option<Condition> {
+    if array.halt.is_some() { Some(Condition::Succeeded) } else { array.parallel.map(|_| Condition::Ended) }
+}
+
+/// Refuses a rule of `--halt` that counts tasks, because no array knows the counts of the others.
+pub(super) fn check_halt(template: &Spec, arrays: usize) -> Result<(), Failure> {
+    let Some(rule) = &template.halt else { return Ok(()) };
     if ["now,fail=1", "soon,fail=1"].iter().any(|first_failure| first_failure.parse::<Halt>() == rule.parse()) {
-        return Ok(Some(Condition::Succeeded));
+        return Ok(());
     }
     Err(Failure::usage(format!("--halt {rule} counts the tasks of one array, but these lines need {arrays} arrays"))
         .with_hint("use fail=1, or split the list"))
 }
 
-/// Submits the arrays of one list in their order, and prints their ids. With `condition`, each waits for the one before it.
-pub(super) async fn submit(
-    session: &Session,
-    client: &Client,
-    arrays: Vec<Value>,
-    condition: Option<Condition>,
-) -> Result<Vec<SubmittedJob>, Failure> {
-    let (count, mut outcomes, mut parts) = (arrays.len(), Vec::new(), Vec::<ListPart>::new());
-    warn_of_size(&arrays);
+/// Submits the arrays of one list in their order, and prints their ids.
+pub(super) async fn submit(session: &Session, client: &Client, arrays: &mut [Spec]) -> Result<Vec<Answer>, Failure> {
+    let (count, mut answers, mut parts) = (arrays.len(), Vec::new(), Vec::<ListPart>::new());
+    warn_of_size(arrays);
     let base = random_base(count);
-    for array in arrays {
-        let mut spec = spec_of(&array)?;
-        spec.after
-            .extend(parts.last().zip(condition).map(|(before, condition)| Dependency { job: before.id, condition }));
+    for spec in arrays {
+        if let (Some(before), Some(condition)) = (parts.last(), condition(spec)) {
+            spec.after.push(Dependency { job: before.id, condition });
+        }
         let numbers = spec.array.as_ref().and_then(|array| array.numbers().ok()).unwrap_or_default();
         let first_task = numbers.first().copied().unwrap_or_default();
         spec.key.get_or_insert_with(|| format!("{base}/{first_task}"));
-        let show = |outcomes: &[SubmittedJob]| print_submitted(session, false, outcomes);
-        let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], &show).await;
-        for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count, first_task))? {
-            let id = outcome.id()?;
-            parts.push(ListPart { id, first_task, planned_arrays: count, growth: None });
-            outcomes.push(outcome);
-        }
+        let show = |answers: &[Answer]| print_submitted(session, false, answers);
+        let submitted = submit_all(session, client, std::slice::from_mut(spec), &show).await;
+        let job = submitted.map_err(|failure| with_progress(failure, parts.len(), count, first_task))?.remove(0)?;
+        parts.push(ListPart { id: job.view.id, first_task, planned_arrays: count, growth: None });
+        answers.push(Ok(job));
         remember(session, &parts);
     }
     announce(session, client, &parts).await;
-    Ok(outcomes)
+    Ok(answers)
 }
 
-fn warn_of_size(arrays: &[Value]) {
-    let jobs_of = |array: &Value| {
-        array["lines"].as_array().map_or(0, Vec::len).div_ceil(array["tasks_per_job"].as_u64().unwrap_or(1) as usize)
-    };
-    let jobs: usize = arrays.iter().map(|spec| jobs_of(&spec["array"])).sum();
+fn warn_of_size(arrays: &[Spec]) {
+    let all = arrays.iter().flat_map(|spec| &spec.array);
+    let jobs: usize = all.map(|array| array.lines.len().div_ceil(array.tasks_per_job() as usize)).sum();
     if jobs > MAX_USUAL_JOBS {
         note(&format!(
             "warning: submitting {jobs} jobs in {} arrays. Nodes keep each job in memory, and create no more \

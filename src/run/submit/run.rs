@@ -11,7 +11,6 @@ use flockwork_client::jobs::job_status::{show_status, spinner_text};
 use flockwork_client::jobs::report::report_end;
 use flockwork_client::jobs::waiting::wait_for;
 use flockwork_client::jobs::watcher::wait_once;
-use flockwork_client::json::spec_of;
 use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use flockwork_client::output::render::{OutputForm, add_bar, note};
 use flockwork_client::session::Session;
@@ -21,15 +20,16 @@ use flockwork_client::signals::termination::Termination;
 use flockwork_client::spec_check::check;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
-use flockwork_model::spec::{Spec, Stdin};
+use flockwork_model::spec::Spec;
 use flockwork_views::{JobView, NodeView, short_id};
 use flockwork_workspace::fetch::sync::{bring_back, fetch_advice};
-use flockwork_workspace::input_files::hook_scripts;
 
+use super::args::{Mode, SubmitArgs};
 use super::job_options::JobOptions;
 use super::piped_input::Source;
-use super::send::{SubmittedJob, dry_run, print_submitted, submit_all};
-use super::{doubts, piped_input, task_dirs, terminal_job};
+use super::send::{SubmittedJob, submit_one};
+use super::submission::Submission;
+use super::{task_dirs, terminal_job};
 use crate::logs::{FailedOutput, LogReader, show_output_with_tags};
 
 /// How long a task of `run --each-node` waits for its node by default.
@@ -61,90 +61,62 @@ pub struct RunArgs {
 }
 
 pub async fn run(session: &Session, args: &RunArgs) -> Outcome {
-    if args.options.input().is_some() || args.tty {
-        return Box::pin(run_with_input(session, args, None)).await;
-    }
-    let code = Box::pin(run_with_input(session, args, piped_input::read()?)).await?;
-    piped_input::fail_for_late_data(code)
-}
-
-async fn run_with_input(session: &Session, args: &RunArgs, piped: Option<Stdin>) -> Outcome {
-    let mut args = args.clone();
-    args.options.resolve_dependencies(session).await?;
-    if !args.dry_run {
-        args.options.check_awaited_files(session).await?;
-    }
-    args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
-    if args.detach {
-        args.options.hooks = args.options.hooks.or(&session.hooks.defaults_for(args.options.restart));
-    }
-    let has_input = args.options.input().is_some() || args.tty && Source::of_this_command() == Source::Whole;
+    let RunArgs { mut options, command, dry_run, .. } = args.clone();
+    let mode = match args {
+        RunArgs { detach: true, .. } => Mode::Unattended,
+        RunArgs { tty: true, .. } => Mode::Terminal,
+        RunArgs { each_node: true, .. } => Mode::EachNode,
+        RunArgs { .. } => Mode::Attached,
+    };
+    let has_input = options.input().is_some() || args.tty && Source::of_this_command() == Source::Whole;
     // A terminal gets its input while the job runs.
-    args.options.pass_input &= !args.tty;
-    let mut spec = Spec { terminal: args.tty, ..args.options.spec(args.command.clone())? };
-    spec.stdin = spec.stdin.or(piped);
-    check(&spec)?;
-    doubts::check_spec(&spec).map_err(Failure::usage)?;
-    if args.each_node {
+    options.pass_input &= !args.tty;
+    let of_submit = SubmitArgs { options, command, dry_run, mode, ..SubmitArgs::default() };
+    if args.detach || dry_run {
+        return Box::pin(super::submit(session, &of_submit)).await;
+    }
+    let mut submission = Box::pin(Submission::prepare(session, of_submit)).await?;
+    let mut spec = submission.specs.remove(0);
+    let code = if args.each_node {
         task_dirs::settle(&mut spec, args.options.cwd.as_deref(), &[])?;
-        return run_on_each_node(session, spec).await;
-    }
-    let mut sent = [serde_json::to_value(&spec)?];
-    args.options.stored.continue_earlier_submit(session, args.dry_run, &args.command, &mut sent).await?;
-    if args.dry_run {
-        return dry_run(session, &sent);
-    }
-    hook_scripts::add_to(&mut sent, None)?;
-    let spec = spec_of(&sent[0])?;
-    if args.detach {
-        let client = session.client()?;
-        let show = |outcomes: &[SubmittedJob]| print_submitted(session, true, outcomes);
-        let outcomes = submit_all(session, &client, vec![serde_json::to_value(&spec)?], &show).await?;
-        outcomes.iter().try_for_each(|outcome| outcome.id().map(drop))?;
-        return Ok(if outcomes.iter().any(|job| job.is_below_durability) { exit::LESS_DURABLE } else { exit::SUCCESS });
-    }
-    run_spec(session, &spec, has_input, OnSigterm::Continue).await
+        Box::pin(run_on_each_node(session, spec)).await?
+    } else {
+        Box::pin(run_spec(session, spec, has_input, OnSigterm::Continue)).await?
+    };
+    submission.check_input(code)
 }
 
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether its terminal gets standard input.
-pub async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
-    let syncs = spec.sync;
-    let failed_output = FailedOutput::of_run(spec);
-    let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);
+pub async fn run_spec(session: &Session, mut spec: Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
     let mut ctrl_c = CtrlC::listen()?;
     let mut termination = Termination::listen(false)?;
     // A job with a terminal cannot continue without its client, and the terminal must be restored.
-    if !has_terminal {
+    if !spec.terminal {
         on_sigterm.watch(&[]);
     }
-    let Some(outcomes) = ctrl_c.defer(submit_all(session, &client, vec![spec], &|_| Ok(()))).await else {
-        return Ok(exit::CANCELLED);
-    };
-    let outcomes = outcomes?;
-    let [outcome] = outcomes.as_slice() else {
-        return Err(Failure::internal("the node did not answer with exactly one job"));
-    };
-    let id = outcome.id()?;
-    outcome.warn_of_few_copies();
-    if is_held {
+    let submitted = ctrl_c.defer(submit_one(session, &client, &mut spec)).await;
+    let Some(job) = submitted.transpose()? else { return Ok(exit::CANCELLED) };
+    let id = job.view.id;
+    job.warn_of_few_copies();
+    if spec.hold {
         note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(id)));
     }
     let mut ended = None;
-    let waited = if has_terminal {
+    let waited = if spec.terminal {
         Box::pin(terminal_job::attach(&client, id, has_input, ctrl_c, termination)).await
     } else {
         on_sigterm.watch(&[id]);
         tokio::select! {
-            code = Box::pin(follow(session, &client, outcome, failed_output, ctrl_c, &mut ended)) => code,
+            code = Box::pin(follow(session, &client, &job, FailedOutput::of_run(&spec), ctrl_c, &mut ended)) => code,
             _ = termination.next(), if on_sigterm == OnSigterm::Cancel => cancel_and_die(&client, id).await,
         }
     };
     match waited {
-        waited if !syncs => waited,
+        waited if !spec.sync => waited,
         // A signal has stopped the wait.
-        Ok(code) if ended.is_none() && (!has_terminal || code > 128) => {
+        Ok(code) if ended.is_none() && (!spec.terminal || code > 128) => {
             note(&fetch_advice(&[id]));
             Ok(code)
         }
@@ -156,12 +128,12 @@ pub async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigter
 async fn follow(
     session: &Session,
     client: &Client,
-    outcome: &SubmittedJob,
+    submitted: &SubmittedJob,
     failed_output: FailedOutput,
     ctrl_c: CtrlC,
     ended_job: &mut Option<JobView>,
 ) -> Outcome {
-    let id = outcome.id()?;
+    let id = submitted.view.id;
     if !session.printer.is_for_people() {
         let (job, raw) = tokio::select! {
             ended = wait_once(client, id, None) => ended.map_err(|failure| failure.while_waiting_for(&[id]))?,
@@ -187,7 +159,7 @@ async fn follow(
     }
     let bar = reader.spinner.clone();
     tokio::select! {
-        never = show_status(client, id, bar.as_ref(), outcome.warning().map(str::to_owned)) => never,
+        never = show_status(client, id, bar.as_ref(), submitted.view.warning.clone()) => never,
         ended = reader.follow() => match ended {
             Ok(job) => {
                 let job = ended_job.insert(job);
@@ -234,16 +206,9 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     spec.require.insert("node".to_owned(), "{}".to_owned());
     spec.queue_timeout.get_or_insert(EACH_NODE_TIMEOUT);
     check(&spec)?;
-    let mut specs = vec![serde_json::to_value(&spec)?];
-    hook_scripts::add_to(&mut specs, None)?;
     let mut ctrl_c = CtrlC::listen()?;
-    let submitted = submit_all(session, &client, specs, &|_| Ok(()));
-    let Some(outcomes) = ctrl_c.defer(submitted).await else {
-        return Ok(exit::CANCELLED);
-    };
-    let Some(id) = outcomes?.first().map(|outcome| outcome.id()).transpose()? else {
-        return Err(Failure::internal("the node did not answer with a job"));
-    };
+    let submitted = ctrl_c.defer(submit_one(session, &client, &mut spec)).await;
+    let Some(id) = submitted.transpose()?.map(|job| job.view.id) else { return Ok(exit::CANCELLED) };
     OnSigterm::Continue.watch(&[id]);
     let of_output = tokio::select! {
         shown = show_output_with_tags(session, &client, id) => shown.map_err(|failure| failure.while_waiting_for(&[id]))?,

@@ -11,11 +11,12 @@ use std::time::Duration;
 
 use flockwork_client::http::{Client, random_key};
 use flockwork_client::jobs::job_warnings;
-use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::json;
+use flockwork_client::output::error::{Failure, exit};
 use flockwork_client::output::render::{OutputForm, add_bar, joined, note};
 use flockwork_client::session::Session;
 use flockwork_model::id::ObjectId;
-use flockwork_model::spec::CwdOrigin;
+use flockwork_model::spec::{CwdOrigin, Spec};
 use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
@@ -32,28 +33,28 @@ const MAX_BYTES_PER_REQUEST: usize = 4 << 20;
 /// How often a job of a batch is submitted if no node answers for it. Each time takes up to ten seconds.
 const MAX_SUBMITS_OF_JOB: usize = 4;
 
-/// A node's answer for one submitted job.
+/// A job that a node has accepted.
 #[derive(Debug)]
 pub struct SubmittedJob {
+    pub view: SubmittedView,
+    /// The answer with all fields that the node has sent, for `-o json`.
     raw: Value,
-    answer: OutcomeView,
-    pub(super) is_below_durability: bool,
 }
 
-impl SubmittedJob {
-    /// Fails with the reason if the node refused the job.
-    pub fn id(&self) -> Result<ObjectId, Failure> {
-        Ok(accepted(&self.answer)?.id)
-    }
+/// A node's answer for one spec.
+pub(super) type Answer = Result<SubmittedJob, Failure>;
 
-    /// Why the job waits until a person acts.
-    pub(super) fn warning(&self) -> Option<&str> {
-        accepted(&self.answer).ok()?.warning.as_deref()
+impl SubmittedJob {
+    /// The exit code of a command that does not wait for the job.
+    pub(super) fn exit_code(&self) -> u8 {
+        if self.view.receipt.stored < self.view.receipt.wanted { exit::LESS_DURABLE } else { exit::SUCCESS }
     }
 
     pub(super) fn warn_of_few_copies(&self) {
-        let (true, Ok(job)) = (self.is_below_durability, accepted(&self.answer)) else { return };
-        let (id, ReceiptView { stored, wanted, replicas }) = (short_id(job.id), &job.receipt);
+        if self.exit_code() == exit::SUCCESS {
+            return;
+        }
+        let (id, ReceiptView { stored, wanted, replicas }) = (short_id(self.view.id), &self.view.receipt);
         note(&format!(
             "warning: {id} is stored on only {stored} of {wanted} nodes ({}). The job is accepted, so do not submit it \
              again. Other nodes are out of reach or cannot write, and get their copies once they can; \
@@ -63,150 +64,127 @@ impl SubmittedJob {
     }
 }
 
-/// Shows the answers for one batch.
-type ShowJobs<'a> = dyn Fn(&[SubmittedJob]) -> Result<(), Failure> + 'a;
+/// Like [`submit_all`] for one spec. It prints no id.
+pub async fn submit_one(session: &Session, client: &Client, spec: &mut Spec) -> Result<SubmittedJob, Failure> {
+    submit_all(session, client, std::slice::from_mut(spec), &|_| Ok(())).await?.remove(0)
+}
 
 /// Sends the specs in batches, and calls `show` with the new answers after each batch.
-pub async fn submit_all(
+///
+/// Each spec gets a key, and loses its `cwd_origin`. The refusal of a single spec is an error of the whole call.
+pub(super) async fn submit_all(
     session: &Session,
     client: &Client,
-    mut specs: Vec<Value>,
-    show: &ShowJobs<'_>,
-) -> Result<Vec<SubmittedJob>, Failure> {
-    let origin = current_dir::take_origin(&mut specs)?;
-    idle_slots::advise(client, &specs).await;
+    mut specs: &mut [Spec],
+    show: &dyn Fn(&[Answer]) -> Result<(), Failure>,
+) -> Result<Vec<Answer>, Failure> {
+    let sender = Sender { client, origin: current_dir::take_origin(specs)?, is_single: specs.len() == 1 };
+    idle_slots::advise(client, specs).await;
     Box::pin(super::submitted_from::read(session)).await;
-    for spec in &mut specs {
-        ensure_key(spec);
+    for spec in &mut *specs {
+        spec.key.get_or_insert_with(random_key);
     }
     let bar = submit_progress(specs.len());
-    let is_single = specs.len() == 1;
-    let mut outcomes: Vec<SubmittedJob> = Vec::with_capacity(specs.len());
-    for batch in batches(specs) {
-        let sent = match &origin {
-            Some(origin) => Box::pin(submit_from_current_dir(client, batch, is_single, origin)).await,
-            None => submit_batch(client, &Value::Array(batch), is_single, None).await,
-        };
-        let answers = sent.map_err(|failure| match outcomes.len() {
+    let mut answers = Vec::new();
+    while let Some(batch) = specs.split_off_mut(..batch_length(specs)) {
+        let new = Box::pin(sender.send(batch)).await.map_err(|failure| match answers.len() {
             0 => failure,
-            count => {
-                let message = format!("after {count} jobs were submitted: {}", failure.message);
-                Failure { message, ..failure }
-            }
+            count => Failure { message: format!("after {count} jobs were submitted: {failure}"), ..failure },
         })?;
-        let shown = outcomes.len();
-        outcomes.extend(answers);
-        show(&outcomes[shown..])?;
-        bar.set_position(outcomes.len() as u64);
+        show(&new)?;
+        answers.extend(new);
+        bar.set_position(answers.len() as u64);
     }
     bar.finish_and_clear();
-    print_warnings(client, &outcomes).await;
-    if let Some(newest) = outcomes.iter().rev().find_map(|outcome| outcome.id().ok())
-        && let Err(error) = session.state.remember_last(newest)
-    {
-        note(&format!("cannot save the job's id for `last`: {error}"));
-    }
-    Ok(outcomes)
-}
-
-/// Submits a batch by the [rule for the current directory](current_dir).
-async fn submit_from_current_dir(
-    client: &Client,
-    batch: Vec<Value>,
-    is_single: bool,
-    origin: &CwdOrigin,
-) -> Result<Vec<SubmittedJob>, Failure> {
-    /// Saves the question to all nodes for the further arrays of `parallel`.
-    static IS_ON_NO_NODE: AtomicBool = AtomicBool::new(false);
-    let mut batch = Value::Array(batch);
-    if let Some(path) = &origin.needed_for {
-        return match submit_batch(client, &batch, is_single, Some((origin, true))).await {
-            Err(failure) if is_on_no_node(&failure) => {
-                Err(current_dir::refusal(path, batch[0]["schedule"].is_object()))
-            }
-            sent => sent,
-        };
-    }
-    if batch[0]["cwd_optional"] != true {
-        if !IS_ON_NO_NODE.load(Ordering::Relaxed) {
-            match submit_batch(client, &batch, is_single, Some((origin, true))).await {
-                Err(failure) if is_on_no_node(&failure) => IS_ON_NO_NODE.store(true, Ordering::Relaxed),
-                sent => return sent,
-            }
-        }
-        batch.as_array_mut().into_iter().flatten().for_each(current_dir::make_optional);
-    }
-    submit_batch(client, &batch, is_single, Some((origin, false))).await
-}
-
-/// Submits a batch, and returns the answer for each job. Submits those jobs again for which no node answered in time, for
-/// example because a node has just died. This is safe, because each job has a key.
-///
-/// `dir` is the current directory if the jobs start there, and whether some node must have it.
-async fn submit_batch(
-    client: &Client,
-    body: &Value,
-    is_single: bool,
-    dir: Option<(&CwdOrigin, bool)>,
-) -> Result<Vec<SubmittedJob>, Failure> {
-    let lacks_copies = |job: &SubmittedView| job.receipt.stored < job.receipt.wanted;
-    if is_single {
-        let call = match dir {
-            Some((origin, is_required)) => client.submit_from(&body[0], origin, is_required),
-            None => client.submit(&body[0]),
-        };
-        let sent = call.raw().await?;
-        let job = sent.read()?;
-        // The status 202 says the same as the receipt.
-        let is_below_durability = lacks_copies(&job) || sent.status == reqwest::StatusCode::ACCEPTED;
-        return Ok(vec![SubmittedJob { raw: sent.body, answer: OutcomeView::Submitted(job), is_below_durability }]);
-    }
-    let ask = async |specs: &Value| -> Result<Vec<SubmittedJob>, Failure> {
-        let call = match dir {
-            Some((origin, is_required)) => client.submit_from(specs, origin, is_required),
-            None => client.submit_many(specs),
-        };
-        let sent = call.raw().await?;
-        let job_of = |(answer, raw)| SubmittedJob {
-            raw,
-            is_below_durability: accepted(&answer).is_ok_and(lacks_copies),
-            answer,
-        };
-        Ok(sent.read()?.jobs.into_iter().zip(sent.into_items("jobs")).map(job_of).collect())
-    };
-    let mut answers = ask(body).await?;
-    for _ in 1..MAX_SUBMITS_OF_JOB {
-        let is_unanswered =
-            |at: &usize| matches!(&answers[*at].answer, OutcomeView::Refused { error } if error.code == "unavailable");
-        let unanswered: Vec<usize> = (0..answers.len()).filter(is_unanswered).collect();
-        if unanswered.is_empty() {
-            break;
-        }
-        let again = unanswered.iter().map(|at| body[*at].clone()).collect();
-        let Ok(new) = ask(&again).await else { break };
-        for (at, answer) in unanswered.into_iter().zip(new) {
-            answers[at] = answer;
-        }
+    print_warnings(client, &answers).await;
+    if let Some(newest) = answers.iter().flatten().next_back() {
+        remember_last(session, newest.view.id);
     }
     Ok(answers)
 }
 
+pub(super) fn remember_last(session: &Session, id: ObjectId) {
+    if let Err(error) = session.state.remember_last(id) {
+        note(&format!("cannot save the job's id for `last`: {error}"));
+    }
+}
+
+/// Sends the batches of one submit.
+struct Sender<'a> {
+    client: &'a Client,
+    /// The current directory, if the jobs start there.
+    origin: Option<Box<CwdOrigin>>,
+    /// Whether the whole submit has only one spec.
+    is_single: bool,
+}
+
+impl Sender<'_> {
+    /// Submits a batch by the [rule for the current directory](current_dir).
+    async fn send(&self, batch: &mut [Spec]) -> Result<Vec<Answer>, Failure> {
+        /// Saves the question to all nodes for the further arrays of `parallel`.
+        static IS_ON_NO_NODE: AtomicBool = AtomicBool::new(false);
+        if let Some(origin) = &self.origin
+            && (origin.needed_for.is_some() || !batch[0].cwd_optional)
+        {
+            if origin.needed_for.is_some() || !IS_ON_NO_NODE.load(Ordering::Relaxed) {
+                match (self.send_until_answered(batch, true).await, &origin.needed_for) {
+                    (Err(failure), Some(path)) if is_on_no_node(&failure) => {
+                        return Err(current_dir::refusal(path, batch[0].schedule.is_some()));
+                    }
+                    (Err(failure), None) if is_on_no_node(&failure) => IS_ON_NO_NODE.store(true, Ordering::Relaxed),
+                    (sent, _) => return sent,
+                }
+            }
+            batch.iter_mut().for_each(current_dir::make_optional);
+        }
+        self.send_until_answered(batch, false).await
+    }
+
+    /// Submits those jobs again for which no node answered in time, for example because a node has just died. This is
+    /// safe, because each job has a key. With `needs_dir`, some node must have the current directory.
+    async fn send_until_answered(&self, batch: &[Spec], needs_dir: bool) -> Result<Vec<Answer>, Failure> {
+        if self.is_single {
+            let sent = self.client.submit(&batch[0]).starting_in(self.origin.as_deref(), needs_dir).raw().await?;
+            return Ok(vec![Ok(SubmittedJob { view: sent.read()?, raw: sent.body })]);
+        }
+        let mut outcomes = self.ask(batch, needs_dir).await?;
+        for _ in 1..MAX_SUBMITS_OF_JOB {
+            let is_unanswered =
+                |at: &usize| matches!(&outcomes[*at].0, OutcomeView::Refused { error } if error.code == "unavailable");
+            let unanswered: Vec<usize> = (0..outcomes.len()).filter(is_unanswered).collect();
+            if unanswered.is_empty() {
+                break;
+            }
+            let again: Vec<Spec> = unanswered.iter().map(|at| batch[*at].clone()).collect();
+            let Ok(new) = self.ask(&again, needs_dir).await else { break };
+            for (at, outcome) in unanswered.into_iter().zip(new) {
+                outcomes[at] = outcome;
+            }
+        }
+        Ok(outcomes.into_iter().map(|(outcome, raw)| Ok(SubmittedJob { view: accepted(outcome)?, raw })).collect())
+    }
+
+    /// Sends one request. Returns the outcome for each spec, also as the node has written it.
+    async fn ask(&self, specs: &[Spec], needs_dir: bool) -> Result<Vec<(OutcomeView, Value)>, Failure> {
+        let sent = self.client.submit_many(specs).starting_in(self.origin.as_deref(), needs_dir).raw().await?;
+        Ok(sent.read()?.jobs.into_iter().zip(sent.into_items("jobs")).collect())
+    }
+}
+
 /// Prints how many jobs wait until a person acts, one line for each reason.
-async fn print_warnings(client: &Client, outcomes: &[SubmittedJob]) {
+async fn print_warnings(client: &Client, answers: &[Answer]) {
     let mut jobs_by_warning: BTreeMap<&str, usize> = BTreeMap::new();
-    for warning in outcomes.iter().filter_map(SubmittedJob::warning) {
+    for warning in answers.iter().flatten().flat_map(|job| &job.view.warning) {
         *jobs_by_warning.entry(warning).or_default() += 1;
     }
     for (warning, jobs) in jobs_by_warning {
         job_warnings::remember(warning);
-        let of_many = if outcomes.len() > 1 { format!("{jobs} of {} jobs: ", outcomes.len()) } else { String::new() };
-        let flow = match outcomes {
-            [only] => accepted(&only.answer).ok(),
-            _ => None,
-        };
-        let job = match flow.and_then(|flow| Some((flow.id, flow.warned_step.as_deref()?))) {
-            Some((flow, step)) => Box::pin(id_of_step(client, flow, step)).await,
-            None => Some("last".to_owned()),
+        let of_many = if answers.len() > 1 { format!("{jobs} of {} jobs: ", answers.len()) } else { String::new() };
+        let job = match answers {
+            [Ok(flow)] if let Some(step) = &flow.view.warned_step => {
+                Box::pin(id_of_step(client, flow.view.id, step)).await
+            }
+            _ => Some("last".to_owned()),
         };
         let more = job.map(|job| format!(" (more: `flockwork explain {job}`)")).unwrap_or_default();
         note(&format!("warning: {of_many}{warning}{more}"));
@@ -235,99 +213,64 @@ fn submit_progress(jobs: usize) -> ProgressBar {
 }
 
 /// Prints the ids to standard output, and warns of jobs with too few copies.
-pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[SubmittedJob]) -> Result<(), Failure> {
-    let accepted = || outcomes.iter().filter_map(|outcome| Some((outcome, outcome.id().ok()?)));
-    let lines: Vec<String> = accepted()
-        .map(|(outcome, id)| match session.printer.form {
-            OutputForm::Json if is_single => format!("{:#}", outcome.raw),
-            OutputForm::Json | OutputForm::Jsonl => outcome.raw.to_string(),
-            OutputForm::Table | OutputForm::Wide | OutputForm::Id => id.to_string(),
-        })
-        .collect();
-    if session.json_array.is_some() {
-        accepted().try_for_each(|(outcome, _)| session.print_result(&outcome.raw))?;
-    } else if !lines.is_empty() {
+pub(super) fn print_submitted(session: &Session, is_single: bool, answers: &[Answer]) -> Result<(), Failure> {
+    let mut lines = Vec::new();
+    for SubmittedJob { view, raw } in answers.iter().flatten() {
+        match session.printer.form {
+            _ if session.json_array.is_some() => session.print_result(raw)?,
+            OutputForm::Json if is_single => lines.push(format!("{raw:#}")),
+            OutputForm::Json | OutputForm::Jsonl => lines.push(raw.to_string()),
+            OutputForm::Table | OutputForm::Wide | OutputForm::Id => lines.push(view.id.to_string()),
+        }
+    }
+    if !lines.is_empty() {
         session.printer.line(&lines.join("\n"))?;
     }
-    outcomes.iter().for_each(SubmittedJob::warn_of_few_copies);
+    answers.iter().flatten().for_each(SubmittedJob::warn_of_few_copies);
     Ok(())
 }
 
-/// Prints the specs that would be sent. Several specs are printed one per line.
-pub(super) fn dry_run(session: &Session, specs: &[Value]) -> Outcome {
-    let mut specs = specs.to_vec();
-    current_dir::take_origin(&mut specs)?;
-    for spec in &specs {
-        if specs.len() == 1 || session.json_array.is_some() {
-            session.print_result(spec)?;
-        } else {
-            session.printer.line(&spec.to_string())?;
-        }
-    }
-    Ok(exit::SUCCESS)
-}
-
 /// Returns the accepted job, or the reason why the node refused it.
-pub fn accepted(answer: &OutcomeView) -> Result<&SubmittedView, Failure> {
-    match answer {
+pub fn accepted(outcome: OutcomeView) -> Result<SubmittedView, Failure> {
+    match outcome {
         OutcomeView::Submitted(job) => Ok(job),
-        OutcomeView::Refused { error } => Err(error.clone().into()),
+        OutcomeView::Refused { error } => Err(error.into()),
     }
 }
 
-/// Adds a random idempotency key to a spec without one.
-fn ensure_key(spec: &mut Value) {
-    if let Some(fields) = spec.as_object_mut()
-        && fields.get("key").is_none_or(Value::is_null)
-    {
-        fields.insert("key".to_owned(), Value::String(random_key()));
-    }
-}
-
-/// Splits the specs into requests within [`MAX_JOBS_PER_REQUEST`] and [`MAX_BYTES_PER_REQUEST`].
-fn batches(specs: Vec<Value>) -> Vec<Vec<Value>> {
-    let mut batches = vec![Vec::new()];
+/// Returns how many of the first specs form a request within [`MAX_JOBS_PER_REQUEST`] and [`MAX_BYTES_PER_REQUEST`].
+/// That is at least 1.
+fn batch_length(specs: &[Spec]) -> usize {
     let mut bytes = 0;
-    for spec in specs {
+    let fitting = specs.iter().take(MAX_JOBS_PER_REQUEST).take_while(|spec| {
         // Nodes also limit the tasks of a request, so an array is sent alone.
-        let size = if spec["array"].is_null() { spec.to_string().len() } else { MAX_BYTES_PER_REQUEST };
-        let full = batches
-            .last()
-            .is_some_and(|batch| batch.len() >= MAX_JOBS_PER_REQUEST || bytes + size > MAX_BYTES_PER_REQUEST);
-        if full {
-            batches.push(Vec::new());
-            bytes = 0;
-        }
-        bytes += size;
-        if let Some(batch) = batches.last_mut() {
-            batch.push(spec);
-        }
-    }
-    batches.retain(|batch| !batch.is_empty());
-    batches
+        bytes += if spec.array.is_some() { MAX_BYTES_PER_REQUEST } else { json::size_of(spec) };
+        bytes <= MAX_BYTES_PER_REQUEST
+    });
+    fitting.count().max(1)
 }
 
 #[cfg(test)]
 mod tests {
+    use flockwork_model::spec::Stdin;
+
     use super::*;
 
-    #[test]
-    fn batches_are_limited_by_jobs_and_bytes() {
-        let small = vec![serde_json::json!({"command": ["true"]}); 2_500];
-        assert_eq!(batches(small).iter().map(Vec::len).collect::<Vec<_>>(), [1_000, 1_000, 500]);
-        let large = vec![serde_json::json!({"stdin": "x".repeat(1 << 20)}); 7];
-        assert_eq!(batches(large).iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 1]);
-        assert!(batches(Vec::new()).is_empty());
+    fn lengths(mut specs: &[Spec]) -> Vec<usize> {
+        std::iter::from_fn(|| specs.split_off(..batch_length(specs)).map(<[Spec]>::len)).collect()
     }
 
     #[test]
-    fn missing_key_is_random_and_given_key_is_kept() {
-        let mut mine = serde_json::json!({"key": "mine"});
-        ensure_key(&mut mine);
-        assert_eq!(mine["key"], "mine");
-        let (mut one, mut other) = (serde_json::json!({}), serde_json::json!({"key": null}));
-        ensure_key(&mut one);
-        ensure_key(&mut other);
-        assert_ne!(one["key"], other["key"]);
+    fn batches_are_limited_by_jobs_and_bytes() {
+        assert_eq!(lengths(&vec![Spec::default(); 2_500]), [1_000, 1_000, 500]);
+        let large = Spec { stdin: Some(Stdin(vec![b'x'; 1 << 20])), ..Spec::default() };
+        assert_eq!(lengths(&vec![large; 7]), [3, 3, 1]);
+        assert!(lengths(&[]).is_empty());
+    }
+
+    #[test]
+    fn array_is_sent_alone() {
+        let (job, array) = (Spec::default, || Spec { array: Some(Box::default()), ..Spec::default() });
+        assert_eq!(lengths(&[job(), job(), array(), array(), job()]), [2, 1, 1, 1]);
     }
 }

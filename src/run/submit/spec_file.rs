@@ -7,8 +7,8 @@ use flockwork_client::settings::text::SizeLimit;
 use flockwork_model::array::shell_line::quote_lines;
 use flockwork_model::spec::Spec;
 use flockwork_views::spec_and_unknown_fields;
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use super::doubts;
 use super::job_options::tidy_paths;
@@ -68,48 +68,34 @@ fn syntax_error(text: &str, error: &serde_json::Error) -> String {
     format!("line {line}, column {}: {}", error.column(), cause(error))
 }
 
-/// Treats a spec from a file as the same values in options: checks it, tidies its paths, and quotes its placeholders.
-/// The error begins with the field.
-pub(super) fn prepare_spec(written: &mut Value) -> Result<(), String> {
-    let mut spec = parse_spec(written)?;
+/// Reads a spec of a file. The error begins with the field.
+pub(super) fn parse(written: &Value) -> Result<Spec, String> {
+    let (spec, unknown) = spec_and_unknown_fields(written).map_err(|error| error.to_string())?;
+    if let Some(field) = unknown.first() {
+        return Err(format!("{field}: a spec has no field `{}`", unknown.join("`, `")));
+    }
+    check_units(written)?;
+    Ok(spec)
+}
+
+/// Only the written form shows that a size lacks its unit.
+fn check_units(written: &Value) -> Result<(), String> {
     for field in ["memory", "gpu_memory"] {
         if let Some(size) = written.get(field).filter(|size| !size.is_null()) {
             doubts::job_memory(size.to_string().trim_matches('"')).map_err(|why| format!("{field}: {why}"))?;
         }
     }
-    tidy_paths(&mut spec);
+    written["steps"].as_array().into_iter().flatten().try_for_each(|step| check_units(&step["spec"]))
+}
+
+/// Treats a spec from a file as the same values in options: checks it, tidies its paths, and quotes its placeholders.
+/// The error begins with the field.
+pub(super) fn settle(spec: &mut Spec) -> Result<(), String> {
+    tidy_paths(spec);
     spec.validate().map_err(|invalid| invalid.to_string())?;
-    doubts::check_spec(&spec)?;
-    quote_lines(&mut spec)?;
-    let changed = [
-        ("command", json!(spec.command)),
-        ("files_out", json!(spec.files_out)),
-        ("checkpoint", json!(spec.checkpoint)),
-    ];
-    for (field, value) in changed {
-        if let Some(old) = written.get_mut(field) {
-            *old = value;
-        }
-    }
-    for step in written.get_mut("steps").and_then(Value::as_array_mut).into_iter().flatten() {
-        step.get_mut("spec").map(prepare_spec).transpose()?;
-    }
-    Ok(())
-}
-
-/// Returns the spec if it is valid. The error begins with the field.
-pub(super) fn read_spec(spec: &Value) -> Result<Spec, String> {
-    let read = parse_spec(spec)?;
-    read.validate().map_err(|invalid| invalid.to_string())?;
-    Ok(read)
-}
-
-fn parse_spec(spec: &Value) -> Result<Spec, String> {
-    let (read, unknown) = spec_and_unknown_fields(spec).map_err(|error| error.to_string())?;
-    if let Some(field) = unknown.first() {
-        return Err(format!("{field}: a spec has no field `{}`", unknown.join("`, `")));
-    }
-    Ok(read)
+    doubts::check_spec(spec)?;
+    quote_lines(spec)?;
+    spec.steps.iter_mut().try_for_each(|step| settle(&mut step.spec))
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@ use flockwork_client::output::render::printable;
 use flockwork_model::array::{COLUMN_PREFIX, differs_between_tasks, fill_text, with_literal_braces};
 use flockwork_model::spec::Spec;
 
+use super::lines::not_blank;
+
 /// Refuses tasks in one directory that keep files with the same names: each would get those of the others.
 pub(super) fn check_outputs(template: &Spec) -> Result<(), Failure> {
     let is_shared = |dir: &String| template.cwd_optional || !differs_between_tasks(dir);
@@ -23,14 +25,13 @@ pub(super) fn check_outputs(template: &Spec) -> Result<(), Failure> {
 /// the current directory. `lines` are the inputs of the tasks.
 pub(super) fn settle(template: &mut Spec, given: Option<&str>, lines: &[String]) -> Result<(), Failure> {
     let (Some(given), Some(dir)) = (given, &mut template.cwd) else { return Ok(()) };
-    let lines = || lines.iter().filter(|line| !line.trim().is_empty());
     let starts_with_input = ["{}", "{#dir}", COLUMN_PREFIX].iter().any(|input| given.starts_with(input));
-    let is_absolute = |line: &&String| fill_text(given, line, "").starts_with('/');
+    let is_absolute = |line: &str| fill_text(given, line, "").starts_with('/');
     if Path::new(dir).is_dir() {
         // A directory with `{}` in its name exists, so the user means this one.
         *dir = with_literal_braces(dir);
-    } else if starts_with_input && lines().any(|line| is_absolute(&line)) {
-        if let Some(line) = lines().find(|line| !is_absolute(line)) {
+    } else if starts_with_input && not_blank(lines).any(is_absolute) {
+        if let Some(line) = not_blank(lines).find(|line| !is_absolute(line)) {
             return Err(Failure::usage(format!("--cwd {given}: some lines are absolute paths, but `{line}` is not"))
                 .with_hint("write all lines in one way"));
         }

@@ -32,6 +32,7 @@ use flockwork_io::gpus::GpuList;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, LogLine, NodeView, SubmittedView};
 use serde_json::{Value, json};
@@ -296,8 +297,7 @@ impl<'a> DemoRun<'a> {
         let mut copies = 0;
         for (number, client) in (1..=count).zip(clients.iter().cycle()) {
             let work = Work::new(number, &ledgers);
-            let mut spec = serde_json::to_value(work.spec())?;
-            spec["key"] = Value::String(random_key());
+            let spec = Spec { key: Some(random_key()), ..work.spec() };
             let SubmittedView { id, receipt, .. } = client.submit(&spec).await?;
             copies += receipt.stored;
             self.works.insert(id, work);

@@ -13,7 +13,6 @@ use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use flockwork_client::json::spec_of;
 use flockwork_client::output::error::Failure;
 use flockwork_client::session::Session;
 use flockwork_io::private;
@@ -23,7 +22,6 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::CacheKey;
 use flockwork_model::spec::Spec;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::ignore_rules::OWN_FILE;
 use super::leases::{are_whole, with_short_lease};
@@ -110,19 +108,18 @@ impl Stored {
         session: &Session,
         is_dry_run: bool,
         typed: &[String],
-        specs: &mut [Value],
+        specs: &mut [Spec],
     ) -> Result<(), Failure> {
         let (Some((entries, listed_at)), Some(&project)) = (&self.cached_listing, self.files_in.get(PROJECT)) else {
             return Ok(());
         };
-        let parsed = specs.iter().map(spec_of).collect::<Result<Vec<Spec>, _>>()?;
-        let commands: BTreeSet<CacheKey> = parsed.iter().map(|spec| command_key(typed, spec)).collect();
+        let commands: BTreeSet<CacheKey> = specs.iter().map(|spec| command_key(typed, spec)).collect();
         // A spec of `--file` can override the options.
-        let follows_options = parsed.iter().all(|spec| spec.cache && spec.files_in.get(PROJECT) == Some(&project));
+        let follows_options = specs.iter().all(|spec| spec.cache && spec.files_in.get(PROJECT) == Some(&project));
         let (Some(&command), 1, true) = (commands.first(), commands.len(), follows_options) else { return Ok(()) };
         let mut new = Submit { command, project, entries: entries.clone(), producers: [].into(), tasks: [].into() };
         let mut checkpoints = BTreeSet::new();
-        for spec in &parsed {
+        for spec in &*specs {
             for (name, file) in spec.files_in.iter().filter(|(name, _)| *name != PROJECT && !has_placeholder(name)) {
                 new.entries.insert(name.clone(), (file.id.to_string(), 0));
             }
@@ -152,12 +149,12 @@ impl Stored {
         } else if let Some(last) = submits.iter().find(|old| is_related(old)) {
             note_changed_files(&last.changes(&new.entries, &checkpoints, &ledger));
         }
-        for spec in specs {
-            spec["files_in"][PROJECT] = serde_json::to_value(new.project)?;
+        for spec in &mut *specs {
+            spec.files_in.insert(PROJECT.to_owned(), new.project);
         }
         if !is_dry_run {
             ledger.set_time([Fact::Sent(new.project.id)], *listed_at);
-            new.producers.extend(parsed.iter().map(|spec| producer_of(spec, new.project.id)));
+            new.producers.extend(specs.iter().map(|spec| producer_of(spec, new.project.id)));
             submits.insert(0, new);
             submits.truncate(MAX_SUBMITS);
             // A command must also work without a state directory.

@@ -25,7 +25,6 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use flockwork_client::http::Client;
-use flockwork_client::json::spec_of;
 use flockwork_client::output::error::{Failure, Outcome, exit};
 use flockwork_client::output::render::note;
 use flockwork_client::session::Session;
@@ -34,7 +33,7 @@ use flockwork_model::resources::Gpus;
 use flockwork_model::spec::software::{EDITS_DIR, MANIFEST_FILE, NETRC_SECRET, TOOLS_DIR};
 use flockwork_model::spec::{Driver, Software, Spec};
 use flockwork_views::NodeView;
-use serde_json::{Value, json};
+use serde_json::json;
 
 pub use self::indexes::{is_index_variable, without_index_logins};
 use self::needs::Needs;
@@ -134,17 +133,12 @@ impl SoftwareSender {
     }
 
     /// Adds its software to a spec from a file, if it has the current directory and names no software itself.
-    pub async fn add_to(&mut self, json: &mut Value) -> Result<(), Failure> {
-        if json["files_in"][PROJECT].is_null() || !json["software"].is_null() {
-            return Ok(());
-        }
-        let mut spec = spec_of(json)?;
-        let Some(sent) = self.send_for(&spec).await? else { return Ok(()) };
-        sent.add_to(&mut spec);
-        json["software"] = json!(spec.software);
-        json["command"] = json!(spec.command);
-        if sent.needs_netrc {
-            json["secrets"] = json!(spec.secrets);
+    pub async fn add_to(&mut self, spec: &mut Spec) -> Result<(), Failure> {
+        if spec.files_in.contains_key(PROJECT)
+            && spec.software.is_none()
+            && let Some(sent) = self.send_for(spec).await?
+        {
+            sent.add_to(spec);
         }
         Ok(())
     }

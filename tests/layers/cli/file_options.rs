@@ -58,6 +58,23 @@ fn option_has_its_effect_or_is_refused_with_each_source() {
 }
 
 #[test]
+fn spec_of_a_file_is_sent_like_the_same_values_in_options() {
+    let files = [("job.json", r#"{"command": ["true"], "timeout": 90, "memory": "1024MiB", "env": {}}"#)];
+    let [of_file] = specs(&files, "-f job.json").unwrap().try_into().unwrap();
+    let [of_options] = specs(&[], "--timeout 90 --mem 1024MiB -- true").unwrap().try_into().unwrap();
+    for field in ["timeout", "memory", "env"] {
+        assert_eq!(of_file[field], of_options[field], "{field}");
+    }
+}
+
+#[test]
+fn step_with_an_empty_table_of_stored_files_does_not_get_its_program() {
+    let flow = "steps.a = { run = './train' }\nsteps.b = { run = './train', files_in = {} }";
+    let steps = specs(&[("flow.toml", flow), ("train", "#!/bin/sh")], "-f flow.toml").unwrap();
+    assert_eq!(steps.iter().map(|step| step["files_in"]["train"].is_object()).collect::<Vec<_>>(), [true, false]);
+}
+
+#[test]
 fn halt_that_counts_is_refused_for_a_list_that_needs_several_arrays() {
     let long = format!("{}\n", "x".repeat(100)).repeat(12_000);
     for option in ["--retries 1", "--parallel 1", "--halt now,fail=1"] {

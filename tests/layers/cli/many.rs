@@ -264,8 +264,8 @@ fn steps_of_a_flow_above_1_mib_are_sent_after_those_that_they_name() {
         (&sent[0]["command"], &sent[0]["key"]),
         (&json!(["sh", "-c", "./extract > rows"]), &json!("today/extract"))
     );
-    assert_eq!((&sent[1]["after"], &sent[1]["retries"]), (&json!([format!("{ONE}:ok")]), &json!(2)));
-    assert_eq!(sent[2]["after"], json!([format!("{ONE}:ok"), format!("{TWO}:any")]));
+    assert_eq!((&sent[1]["after"], &sent[1]["retries"]), (&json!([ONE]), &json!(2)));
+    assert_eq!(sent[2]["after"], json!([ONE, format!("{TWO}:any")]));
 
     std::fs::write(&flow, "[steps.a]\nrun = \"a\"\nafter = [\"b\"]\n[steps.b]\nrun = \"b\"\nafter = [\"a\"]\n")
         .unwrap();

@@ -72,8 +72,8 @@ impl GroupRetry {
             }
             let retrying = client.retry_many(&body, &key).within(RESUME_TIMEOUT).raw();
             let answer = with_spinner("submitting the new jobs", retrying).await?;
-            for (outcome, raw) in answer.read()?.jobs.iter().zip(answer.into_items("jobs")) {
-                let id = print_retried(session, accepted(outcome)?, &raw)?;
+            for (outcome, raw) in answer.read()?.jobs.into_iter().zip(answer.into_items("jobs")) {
+                let id = print_retried(session, &accepted(outcome)?, &raw)?;
                 parts.push(ListPart { id, planned_arrays: self.0.len(), growth: None, ..old.part });
             }
         }

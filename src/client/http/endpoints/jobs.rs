@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, SUBMITTED_FROM_HEADER, SubmittedFrom};
+use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin, SUBMITTED_FROM_HEADER, Spec, SubmittedFrom};
 use flockwork_model::time::duration;
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use flockwork_views::{
@@ -28,22 +28,30 @@ pub static SUBMITTED_FROM: OnceCell<Option<SubmittedFrom>> = OnceCell::const_new
 /// How long a node may take to answer a request that can be about many jobs.
 const BULK_TIMEOUT: Duration = Duration::from_secs(60);
 
+const ADVICE_IF_MANY_ARE_LOST: &str =
+    "some jobs may exist: see `flockwork ps`. With --key, a repeated submit creates none twice";
+
+impl<T> Call<'_, T> {
+    /// Says that the jobs of a submit start in the current directory, if there is an `origin`. If the directory
+    /// `is_required`, the submit is refused if no node has it.
+    pub fn starting_in(mut self, origin: Option<&CwdOrigin>, is_required: bool) -> Self {
+        self.request = with_json_header(self.request, CWD_ORIGIN_HEADER, origin);
+        if is_required {
+            self.request = self.request.header(CHECK_CWD_HEADER, true);
+        }
+        self
+    }
+}
+
 impl Client {
     /// The spec or the call needs a key, because the request may be sent twice.
-    pub fn submit(&self, spec: &Value) -> Call<'_, SubmittedView> {
-        self.call(submit_request(spec))
+    pub fn submit(&self, spec: &Spec) -> Call<'_, SubmittedView> {
+        self.call(submit_request(spec, advice_if_lost(spec)))
     }
 
-    /// Like [`submit`](Self::submit), for jobs that start in the current directory. If it `is_required`, the
-    /// request is refused if no node has it.
-    pub fn submit_from<T>(&self, specs: &Value, origin: &CwdOrigin, is_required: bool) -> Call<'_, T> {
-        let request = with_json_header(submit_request(specs), CWD_ORIGIN_HEADER, Some(origin));
-        self.call(if is_required { request.header(CHECK_CWD_HEADER, true) } else { request })
-    }
-
-    /// `specs` is a list, in which each spec has a key.
-    pub fn submit_many(&self, specs: &Value) -> Call<'_, BulkView> {
-        self.call(submit_request(specs))
+    /// Each spec needs a key.
+    pub fn submit_many(&self, specs: &[Spec]) -> Call<'_, BulkView> {
+        self.call(submit_request(&specs, ADVICE_IF_MANY_ARE_LOST.to_owned()))
     }
 
     pub fn job(&self, job: impl Display) -> Call<'_, JobView> {
@@ -134,19 +142,15 @@ impl Client {
 }
 
 /// The key and the queue of a job decide the digits of its id that commands print.
-fn advice_if_lost(body: &Value) -> String {
-    let Some(key) = body["key"].as_str() else {
-        return "some jobs may exist: see `flockwork ps`. With --key, a repeated submit creates none twice".to_owned();
-    };
-    let id = ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32]);
-    let queue = body["queue"]["name"].as_str().or(body["queue"].as_str());
-    let id = short_id(queue.map_or(id, |name| id.in_queue(name)));
+fn advice_if_lost(spec: &Spec) -> String {
+    let Some(key) = &spec.key else { return ADVICE_IF_MANY_ARE_LOST.to_owned() };
+    let id = short_id(spec.in_its_queue(ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32])));
     format!("the job may exist: see `flockwork job {id}`. With `--key {key}`, a repeated submit creates no second one")
 }
 
-fn submit_request(body: &Value) -> Request {
-    let mut request = from_here(Request::post("/v1/jobs", Freely)).json(body).patient();
-    request.advice_if_lost = Some(advice_if_lost(body));
+fn submit_request(body: &impl Serialize, advice_if_lost: String) -> Request {
+    let mut request = from_here(Request::post("/v1/jobs", Freely)).json_without_jobs(body).patient();
+    request.advice_if_lost = Some(advice_if_lost);
     let user = os_user::user();
     if HeaderValue::from_str(&user).is_ok() {
         request = request.header(OS_USER_HEADER, user);

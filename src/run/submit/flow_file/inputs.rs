@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use flockwork_client::http::Client;
-use flockwork_client::json;
 use flockwork_client::output::error::Failure;
 use flockwork_client::settings::hooks::scripts_in;
 use flockwork_model::file::{TOP, plain_path};
+use flockwork_model::flow::Step;
+use flockwork_model::spec::Spec;
 use flockwork_workspace::input_files::{
     InputFile, LocalInputs, PROJECT, Project, ProjectKind, Stored, StoredProject, TakenOut, Task, tasks_in,
 };
@@ -40,26 +41,26 @@ impl Inputs {
     }
 
     /// The tasks of the step, if its paths depend on them.
-    fn tasks(&self, spec: &Value) -> Result<Vec<Task>, Failure> {
+    fn tasks(&self, spec: &Spec) -> Result<Vec<Task>, Failure> {
         let is_for_each_task = self.paths.iter().chain(&self.data).any(InputFile::is_for_each_task);
-        if is_for_each_task { tasks_in(json::spec_of(spec)?.array.as_deref()) } else { Ok(Vec::new()) }
+        if is_for_each_task { tasks_in(spec.array.as_deref()) } else { Ok(Vec::new()) }
     }
 
     /// Adds the local scripts of hooks, unless the step has a directory in which they run.
-    pub(super) fn add_scripts(&mut self, of_flow: Vec<String>, spec: &Value, directory: &Path) {
+    pub(super) fn add_scripts(&mut self, of_flow: Vec<String>, spec: &Spec, directory: &Path) {
         let is_missing = |path: &String| {
-            !path.starts_with('/') && directory.join(path).is_file() && spec["files_in"][path].is_null()
+            !path.starts_with('/') && directory.join(path).is_file() && !spec.files_in.contains_key(path)
         };
-        if *self != Self::default() || ["cwd", "image", "handler"].iter().all(|field| spec[field].is_null()) {
+        if *self != Self::default() || spec.cwd.is_none() && spec.image.is_none() && spec.handler.is_none() {
             self.scripts = scripts_in(spec).chain(of_flow).filter(is_missing).collect();
         }
     }
 
     /// Adds a program such as `./train`, unless the step can find it in another way.
-    pub(super) fn add_program(&mut self, program: &str, spec: &Value, files_from: &[String]) {
-        let has_other_files = ["cwd", "image", "files_in", "files_from"].iter().any(|field| !spec[field].is_null());
+    pub(super) fn add_program(&mut self, program: &str, Step { spec, files_from, .. }: &Step) {
+        let has_other_files = spec.cwd.is_some() || spec.image.is_some() || spec.has_input_files();
         let path = plain_path(program);
-        let is_of_step = files_from.iter().any(|step| Path::new(&path).starts_with(step));
+        let is_of_step = files_from.keys().any(|step| Path::new(&path).starts_with(step));
         if program.contains('/') && !has_other_files && !is_of_step {
             self.program = Some(path);
         }
@@ -83,25 +84,23 @@ impl<'a> Store<'a> {
     }
 
     /// Stores the project for all steps. It lacks what the options take out, and the data of all steps.
-    pub(super) async fn add_project<'s>(
+    pub(super) async fn add_project(
         &mut self,
-        of_options: &TakenOut,
-        steps: impl Iterator<Item = (&'s Value, &'s Inputs)>,
+        mut taken_out: TakenOut,
+        steps: &[(Step, Inputs)],
     ) -> Result<(), Failure> {
-        let (mut taken_out, mut is_cached) = (of_options.clone(), false);
-        for (spec, inputs) in steps {
+        for (Step { spec, .. }, inputs) in steps {
             taken_out.add(LocalInputs::scan(self.directory, &[], &inputs.data, &inputs.tasks(spec)?)?.taken_out());
-            is_cached |= spec["cache"] == true;
         }
         let mut project = Project::scan(ProjectKind::Plain, &taken_out)?;
-        project.is_cached = is_cached;
+        project.is_cached = steps.iter().any(|(step, _)| step.spec.cache);
         let stored = project.store(self.client).await?;
         self.project = Some((project, stored));
         Ok(())
     }
 
-    /// Stores the inputs, and adds them and the project to the spec.
-    pub(super) async fn add_to(&mut self, spec: &mut Value, inputs: &Inputs) -> Result<(), Failure> {
+    /// Stores the inputs, and adds them and the project to the spec. Fails if that makes the spec invalid.
+    pub(super) async fn add_to(&mut self, spec: &mut Spec, inputs: &Inputs) -> Result<(), Failure> {
         let key = (inputs.clone(), inputs.tasks(spec)?);
         if !self.stored.contains_key(&key) {
             let mut local = LocalInputs::scan(self.directory, &inputs.paths, &inputs.data, &key.1)?;
@@ -112,23 +111,16 @@ impl<'a> Store<'a> {
             self.stored.insert(key.clone(), (local.store(self.client).await?, paths));
         }
         let (stored, paths) = &self.stored[&key];
-        for (name, file) in &stored.files_in {
-            spec["files_in"][name] = serde_json::to_value(file)?;
-        }
-        if !stored.data.is_empty() {
-            let of_options = spec["data"].as_array().into_iter().flatten().filter_map(Value::as_str);
-            let all: BTreeSet<&str> = of_options.chain(stored.data.iter().map(String::as_str)).collect();
-            spec["data"] = serde_json::to_value(all)?;
-        }
+        spec.files_in.extend(stored.files_in.clone());
+        spec.data.extend(stored.data.clone());
         if let Some((_, project)) = &mut self.project {
-            if paths.contains(TOP) || !spec["files_in"][PROJECT].is_null() {
+            if paths.contains(TOP) || spec.files_in.contains_key(PROJECT) {
                 return Err(Failure::usage("--project and files_in would both fill the working directory"));
             }
             let mut without = paths.clone();
-            let own = spec["files_in"].as_object().into_iter().flat_map(Map::keys);
-            without.extend(own.map(|name| plain_path(name)));
-            spec["files_in"][PROJECT] = serde_json::to_value(project.directory(self.client, &without).await?)?;
+            without.extend(spec.files_in.keys().map(|name| plain_path(name)));
+            spec.files_in.insert(PROJECT.to_owned(), project.directory(self.client, &without).await?);
         }
-        Ok(())
+        spec.validate().map_err(|invalid| Failure::usage(invalid.to_string()))
     }
 }

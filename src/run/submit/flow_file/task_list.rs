@@ -4,11 +4,10 @@ use std::path::{Path, PathBuf};
 
 use flockwork_client::output::error::Failure;
 use flockwork_client::output::render::warn;
-use flockwork_client::settings::text;
 use flockwork_model::array::{MAX_TASKS, has_line};
 use serde_json::{Map, Value};
 
-use crate::submit::lines::{array_of, numbered, read_rows};
+use crate::submit::lines::{array_of, numbered, read_lines, read_rows};
 
 /// The fields of a step in which a placeholder is replaced.
 const TEMPLATE_FIELDS: [&str; 14] = [
@@ -79,7 +78,7 @@ fn rows_for(fields: &mut Map<String, Value>, file: &str) -> Result<Vec<String>, 
 }
 
 fn lines_for(fields: &mut Map<String, Value>, file: &str) -> Result<Vec<String>, Failure> {
-    let lines = text::read(file, text::LIST)?.text()?.lines().map(str::to_owned).collect();
+    let lines = read_lines(file)?;
     let mut uses_line = false;
     visit_templates(fields, &mut |text| uses_line |= has_line(text) || text.contains("FLOCKWORK_INPUT"));
     if !uses_line {

@@ -8,6 +8,7 @@ mod table;
 
 use std::path::Path;
 
+use flockwork_client::json;
 use flockwork_client::output::error::Failure;
 use flockwork_client::session::Session;
 use flockwork_client::settings::text;
@@ -16,15 +17,13 @@ use flockwork_model::array::shell_line::quote_placeholders;
 use flockwork_model::array::{
     Array, MAX_TASKS, differs_between_tasks, fill_text, has_line, range_text, repeated_cached_line, task_spec,
 };
-use flockwork_model::dependency::Condition;
 use flockwork_model::file::listed;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 use flockwork_workspace::input_files::{Task, hook_scripts};
-use serde_json::Value;
 
 pub(super) use self::columns::{read_rows, read_table, with_names_of_columns};
 pub use self::origin::ListOrigin;
-use super::args::{SubmitArgs, with_limits};
+use super::args::SubmitArgs;
 use super::job_options::read_stdin;
 use super::{doubts, line_jobs, long_lists, task_dirs};
 
@@ -45,28 +44,18 @@ pub(super) fn tasks_of(args: &SubmitArgs, lines: &[String]) -> Result<Vec<Task>,
     Ok(numbers.into_iter().map(|number| (number, number.to_string())).collect())
 }
 
-pub(super) fn read_lines(args: &SubmitArgs) -> Result<Vec<String>, Failure> {
-    let Some(file) = &args.arg_file else { return Ok(Vec::new()) };
+pub(super) fn read_lines(file: &str) -> Result<Vec<String>, Failure> {
     Ok(text::read(file, text::LIST)?.text()?.lines().map(str::to_owned).collect())
+}
+
+/// The lines that become tasks.
+pub(super) fn not_blank(lines: &[String]) -> impl Iterator<Item = &str> {
+    lines.iter().map(String::as_str).filter(|line| !line.trim().is_empty())
 }
 
 /// The lines that are not blank, with their numbers in the file. A blank line would turn `rm -r work/{}` into `rm -r work/`.
 pub(super) fn numbered(lines: Vec<String>) -> impl Iterator<Item = Task> {
     (1..).zip(lines).filter(|(_, line)| !line.trim().is_empty())
-}
-
-/// The specs for a list of lines or numbers.
-#[derive(Debug)]
-pub(super) struct ListSpecs {
-    pub(super) specs: Vec<Value>,
-    /// How each array must end before the next one starts. `None` if all may run at once.
-    pub(super) condition: Option<Condition>,
-}
-
-impl From<Vec<Value>> for ListSpecs {
-    fn from(specs: Vec<Value>) -> Self {
-        Self { specs, condition: None }
-    }
 }
 
 /// Whether `{}` says where, in what or as whom a task runs. The line is then no argument of the command.
@@ -76,11 +65,11 @@ pub(super) fn has_line_in_option(template: &Spec) -> bool {
 }
 
 /// Creates an array with a task for each number of `range`, or one spec for each if their standard inputs differ.
-pub(super) fn specs_of_numbers(args: &SubmitArgs, range: &str) -> Result<Vec<Value>, Failure> {
+pub(super) fn specs_of_numbers(args: &SubmitArgs, range: &str) -> Result<Vec<Spec>, Failure> {
     let mut options = args.options.clone();
     // A file with `{}` in its name is the input of all tasks.
     let input_of_each = options.stdin.take_if(|file| differs_between_tasks(file) && !Path::new(file).exists());
-    let mut spec = with_limits(args, options.spec(args.command.clone())?);
+    let mut spec = args.spec_with(&options)?;
     task_dirs::settle(&mut spec, options.cwd.as_deref(), &[])?;
     // `1-100%5` is the notation of Slurm for `--array 1-100 --parallel 5`.
     let (range, parallel) = range.split_once('%').unwrap_or((range, ""));
@@ -97,16 +86,16 @@ pub(super) fn specs_of_numbers(args: &SubmitArgs, range: &str) -> Result<Vec<Val
     if let Some(file) = input_of_each {
         return specs_with_own_inputs(args, &spec, &file, tasks_of(args, &[])?);
     }
-    Ok(vec![serde_json::to_value(&whole)?])
+    Ok(vec![whole])
 }
 
 /// Creates an array with a task for each line of a file. If the lines do not fit into one array, creates several.
 ///
 /// Creates one spec for each line instead with `--job-per-line`, or if the jobs have different standard inputs.
-pub(super) fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>) -> Result<ListSpecs, Failure> {
+pub(super) fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>) -> Result<Vec<Spec>, Failure> {
     let mut options = args.options.clone();
     let input_of_each = options.stdin.take_if(|file| fill_text(file, "", "") != *file);
-    let mut template = with_limits(args, options.spec(args.command.clone())?);
+    let mut template = args.spec_with(&options)?;
     task_dirs::settle(&mut template, options.cwd.as_deref(), &lines)?;
     check_repeats(&template, &lines)?;
     doubts::check_spec(&template).and_then(|()| doubts::check_tasks(&template, &lines)).map_err(Failure::usage)?;
@@ -116,26 +105,27 @@ pub(super) fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<St
             return Err(Failure::usage("--job-per-line cannot be used with {} in the file name of --stdin")
                 .with_hint("leave out --job-per-line: each line is a job of its own anyway"));
         }
-        return Ok(line_jobs::specs(&template, &lines)?.into());
+        return numbered(lines).map(|(number, line)| line_jobs::spec_of_line(&template, number, line)).collect();
     }
     if let Some(file) = input_of_each {
-        return Ok(specs_with_own_inputs(args, &template, &file, numbered(lines))?.into());
+        return specs_with_own_inputs(args, &template, &file, numbered(lines));
     }
     let uses_line = template.command.iter().chain(template.env.values()).any(|text| has_line(text));
     if args.table.is_none() && !uses_line && !has_line_in_option(&template) {
         template.command.push("{}".to_owned());
     }
-    let inputs: Vec<&str> = lines.iter().map(String::as_str).filter(|line| !line.trim().is_empty()).collect();
+    let inputs: Vec<&str> = not_blank(&lines).collect();
     quote_placeholders(&mut template.command, &inputs, template.cache).map_err(Failure::usage)?;
     // A repeated key must find the same arrays, so a list with a key is divided without space for scripts.
     let sends_scripts = template.key.is_none() && !options.hooks.or(&session.hooks).scripts().is_empty();
     let spare = if sends_scripts { hook_scripts::RESERVED_BYTES } else { 0 };
     let specs = arrays_of(&template, numbered(lines.clone()), args.tasks_per_job, spare)?;
     if specs.len() < 2 || args.parallel.is_none() && args.halt.is_none() {
-        return Ok(specs.into());
+        return Ok(specs);
     }
     let specs = arrays_of(&template, numbered(lines), args.tasks_per_job, spare + DEPENDENCY_BYTES)?;
-    Ok(ListSpecs { condition: long_lists::condition(&template, specs.len())?, specs })
+    long_lists::check_halt(&template, specs.len())?;
+    Ok(specs)
 }
 
 /// Refuses equal lines with `--cache`. A node checks only one array, and a list may become several arrays or jobs.
@@ -153,7 +143,8 @@ fn check_repeats(template: &Spec, lines: &[String]) -> Result<(), Failure> {
 pub(super) fn job_of_line(template: &Spec, number: u32, line: &str) -> Result<Spec, Failure> {
     let mut template = template.clone();
     quote_placeholders(&mut template.command, &[line], false).map_err(Failure::usage)?;
-    Ok(task_spec(&template, number, line))
+    let key = template.key.as_ref().map(|key| format!("{key}/{number}"));
+    Ok(Spec { key, ..task_spec(&template, number, line) })
 }
 
 /// Returns a spec for each task, with the content of its own file as standard input.
@@ -162,7 +153,7 @@ fn specs_with_own_inputs(
     template: &Spec,
     file: &str,
     tasks: impl IntoIterator<Item = Task>,
-) -> Result<Vec<Value>, Failure> {
+) -> Result<Vec<Spec>, Failure> {
     let of_arrays = [
         ("--tasks-per-job", args.tasks_per_job.is_some()),
         ("--parallel", template.parallel.is_some()),
@@ -175,10 +166,9 @@ fn specs_with_own_inputs(
     }
     let with_input = |(number, line): Task| {
         let mut spec = job_of_line(template, number, &line)?;
-        spec.key = template.key.as_ref().map(|key| format!("{key}/{number}"));
         spec.stdin = Some(read_stdin(&fill_text(file, &line, &number.to_string()))?);
         check(&spec)?;
-        Ok(serde_json::to_value(&spec)?)
+        Ok(spec)
     };
     tasks.into_iter().map(with_input).collect()
 }
@@ -189,12 +179,12 @@ fn arrays_of(
     lines: impl Iterator<Item = Task>,
     tasks_per_job: Option<u32>,
     spare_bytes: usize,
-) -> Result<Vec<Value>, Failure> {
-    let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(template)?.len() + ARRAY_BYTES + spare_bytes);
+) -> Result<Vec<Spec>, Failure> {
+    let space = MAX_SPEC_BYTES.saturating_sub(json::size_of(template) + ARRAY_BYTES + spare_bytes);
     let (mut arrays, mut bytes, mut previous): (Vec<Vec<Task>>, usize, u32) = (Vec::new(), 0, 0);
     for (number, line) in lines {
         // A line is written with its quotes and a comma.
-        let size = serde_json::to_string(&line)?.len() + 1 + if number > previous + 1 { GAP_BYTES } else { 0 };
+        let size = json::size_of(&line) + 1 + if number > previous + 1 { GAP_BYTES } else { 0 };
         match arrays.last_mut().filter(|array| array.len() < MAX_TASKS && bytes + size <= space) {
             Some(array) => array.push((number, line)),
             None => {
@@ -212,7 +202,7 @@ fn arrays_of(
         let key = template.key.as_ref().map(|key| if count > 1 { format!("{key}/{first}") } else { key.clone() });
         let spec = Spec { array: Some(Box::new(array)), key, ..template.clone() };
         check(&spec)?;
-        specs.push(serde_json::to_value(&spec)?);
+        specs.push(spec);
     }
     Ok(specs)
 }
@@ -238,9 +228,9 @@ mod tests {
         let spec = Spec { command: vec!["gzip".into(), "{}".into()], key: Some("k".into()), ..Spec::default() };
         let lines = |count: usize| numbered((0..count).map(|at| format!("{at:06}")).collect());
         let [one] = arrays_of(&spec, lines(3), None, 0).unwrap().try_into().unwrap();
-        assert_eq!((&one["array"]["lines"][2], &one["key"]), (&"000002".into(), &"k".into()));
+        assert_eq!((&*one.array.unwrap().lines[2], one.key), ("000002", spec.key.clone()));
         let many = arrays_of(&spec, lines(2 * MAX_TASKS + 5), None, 0).unwrap();
-        let ranges: Vec<&Value> = many.iter().map(|spec| &spec["array"]["range"]).collect();
+        let ranges: Vec<String> = many.into_iter().flat_map(|spec| spec.array?.range).collect();
         assert_eq!(ranges, ["1-65536", "65537-131072", "131073-131077"]);
         let long = vec!["x".repeat(MAX_SPEC_BYTES / 3); 5];
         assert_eq!(arrays_of(&spec, numbered(long), None, 0).unwrap().len(), 3);

@@ -16,6 +16,7 @@ use flockwork_workspace::input_files::{notes_file, tasks_in};
 use serde::{Deserialize, Serialize};
 
 use super::columns::names_in;
+use super::not_blank;
 use super::table::Table;
 use crate::submit::args::SubmitArgs;
 
@@ -111,7 +112,7 @@ impl ListOrigin {
 }
 
 fn rows_in(lines: &[String]) -> BTreeSet<&str> {
-    lines.iter().map(String::as_str).filter(|line| !line.trim().is_empty()).collect()
+    not_blank(lines).collect()
 }
 
 /// The first row that a retry of the job would run, and that is not among `rows`.

@@ -8,6 +8,7 @@ use flockwork_client::output::render::now;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
 use flockwork_views::JobView;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -23,7 +24,8 @@ const GATED_SCRIPT: &str = r#"until [ -e "$0-$FLOCKWORK_ATTEMPT" ]; do sleep 0.1
 pub(super) async fn cut_and_heal(run: &DemoRun<'_>) -> Result<Duration, Failure> {
     let mut nodes: Vec<Announcement> = run.cluster.nodes.iter().map(|node| node.announcement.clone()).collect();
     let gate = run.cluster.folder.path().join("gate").display().to_string();
-    let spec = json!({"command": ["sh", "-c", GATED_SCRIPT, gate], "name": "twin", "key": random_key()});
+    let command = ["sh", "-c", GATED_SCRIPT, &gate].map(str::to_owned).into();
+    let spec = Spec { command, name: Some("twin".into()), key: Some(random_key()), ..Spec::default() };
     let twin = run.client.submit(&spec).await?.id;
     let mut attempt = (0, String::new());
     for node in &nodes {
@@ -95,7 +97,8 @@ async fn wait_for_verdict(node: &Announcement, state: &str) -> Result<String, Fa
 
 /// Runs a job through `node`, and returns its id.
 async fn run_job(node: &Announcement) -> Result<ObjectId, Failure> {
-    let id = client_of(node)?.submit(&json!({"command": ["true"], "key": random_key()})).await?.id;
+    let spec = Spec { command: vec!["true".into()], key: Some(random_key()), ..Spec::default() };
+    let id = client_of(node)?.submit(&spec).await?.id;
     wait_for_success(node, id).await?;
     Ok(id)
 }
