@@ -52,6 +52,13 @@ pub fn add_bar(bar: ProgressBar) -> ProgressBar {
     BARS.add(bar)
 }
 
+/// Adds a spinner to the terminal, and starts it.
+pub fn add_spinner(message: String) -> ProgressBar {
+    let spinner = add_bar(ProgressBar::new_spinner().with_message(message));
+    spinner.enable_steady_tick(Duration::from_millis(120));
+    spinner
+}
+
 /// Hides the progress bars while another program may ask the user.
 pub(crate) async fn without_bars<T>(work: impl Future<Output = T>) -> T {
     let were_shown = !BARS.is_hidden();
@@ -75,8 +82,7 @@ pub async fn with_spinner<T>(message: &'static str, work: impl IntoFuture<Output
     if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
         return done;
     }
-    let spinner = add_bar(ProgressBar::new_spinner().with_message(message));
-    spinner.enable_steady_tick(Duration::from_millis(120));
+    let spinner = add_spinner(message.to_owned());
     let done = work.await;
     spinner.finish_and_clear();
     done

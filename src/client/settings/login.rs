@@ -6,6 +6,7 @@ use flockwork_model::invite::Token;
 
 use super::state::StateFolder;
 use crate::output::error::Failure;
+use crate::settings::process::variable;
 
 /// The environment variable with the token.
 pub const TOKEN_VARIABLE: &str = "FLOCKWORK_TOKEN";
@@ -21,7 +22,7 @@ pub struct Login {
 impl Login {
     /// Returns the token from the environment, else that of the last `flockwork login`.
     pub fn read(state: &StateFolder) -> Result<Option<Self>, Failure> {
-        match std::env::var(TOKEN_VARIABLE).ok().filter(|text| !text.is_empty()) {
+        match variable(TOKEN_VARIABLE) {
             Some(text) => {
                 let token = text.parse().map_err(|error| Failure::usage(format!("{TOKEN_VARIABLE}: {error}")))?;
                 Ok(Some(Self { token, is_from_environment: true }))

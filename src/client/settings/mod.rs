@@ -6,6 +6,7 @@ pub mod login;
 pub mod node;
 pub mod os_user;
 mod period;
+pub mod process;
 pub mod shared_home;
 pub mod ssh_hosts;
 pub mod state;

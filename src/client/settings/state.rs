@@ -158,10 +158,14 @@ impl StateFolder {
         })
     }
 
+    /// A damaged file counts as none.
+    fn read_json<T: serde::de::DeserializeOwned>(&self, name: &str) -> Option<T> {
+        serde_json::from_slice(&std::fs::read(self.path(name)?).ok()?).ok()
+    }
+
     /// Remembers a note that should appear only once, and returns whether it is new to the user.
     pub fn remember_note(&self, note: &str) -> bool {
-        let stored = self.path(SEEN_NOTES).and_then(|path| std::fs::read(path).ok());
-        let mut notes: Vec<String> = stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+        let mut notes: Vec<String> = self.read_json(SEEN_NOTES).unwrap_or_default();
         if notes.iter().any(|known| known == note) {
             return false;
         }
@@ -190,8 +194,7 @@ impl StateFolder {
 
     /// Returns the arrays of the newest long list, if `id` is the last of them.
     pub fn list_ending_with(&self, id: ObjectId) -> Option<Vec<ListPart>> {
-        let stored = self.of_caller().path(LAST_LIST).and_then(|path| std::fs::read(path).ok());
-        let parts = stored.and_then(|json| serde_json::from_slice::<Vec<ListPart>>(&json).ok());
+        let parts = self.of_caller().read_json::<Vec<ListPart>>(LAST_LIST);
         parts.filter(|parts| parts.last().is_some_and(|part| part.id == id))
     }
 
@@ -217,8 +220,7 @@ impl StateFolder {
 
     /// Returns the founded clusters, the newest first.
     pub fn founded_clusters(&self) -> Vec<FoundedCluster> {
-        let stored = self.path(FOUNDED_CLUSTERS).and_then(|path| std::fs::read(path).ok());
-        stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+        self.read_json(FOUNDED_CLUSTERS).unwrap_or_default()
     }
 
     pub fn write_founded_clusters(&self, clusters: &[FoundedCluster]) -> io::Result<()> {
@@ -237,8 +239,7 @@ impl StateFolder {
 
     /// Returns the values of `--ssh-option`, by host.
     pub fn ssh_options(&self) -> BTreeMap<String, Vec<String>> {
-        let stored = self.path(SSH_OPTIONS).and_then(|path| std::fs::read(path).ok());
-        stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+        self.read_json(SSH_OPTIONS).unwrap_or_default()
     }
 
     /// Returns the token that `flockwork login` has stored, with the addresses of nodes. A damaged file counts as none.
@@ -258,7 +259,7 @@ impl StateFolder {
 
     /// Returns the stored login if its token was made for this machine.
     pub fn own_login(&self) -> Option<Token> {
-        let id: KeyId = serde_json::from_slice(&std::fs::read(self.path(OWN_TOKEN)?).ok()?).ok()?;
+        let id: KeyId = self.read_json(OWN_TOKEN)?;
         self.login().filter(|token| token.id() == id)
     }
 

@@ -12,11 +12,11 @@ use std::path::Path;
 
 use flockwork_client::output::error::Failure;
 use flockwork_client::output::render::note;
+use flockwork_client::settings::process::variable;
 use flockwork_io::procfs;
 use flockwork_model::array::{has_placeholder, with_literal_braces};
 use flockwork_model::shell::{ShellKind, name_of};
 use flockwork_model::spec::{MAX_SPEC_BYTES, SUBMITTER_VARIABLES};
-use rustix::fs::Mode;
 
 use super::fingerprint::hash_of;
 use super::options::ParallelArgs;
@@ -220,7 +220,6 @@ fn escaped(value: &[u8]) -> String {
 
 /// Returns `PARALLEL_SHELL`, else the shell that has started this process, else `SHELL`.
 fn shell() -> String {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     variable("PARALLEL_SHELL").or_else(parent_shell).or_else(|| variable("SHELL")).unwrap_or_else(|| "/bin/sh".into())
 }
 
@@ -235,13 +234,6 @@ fn parent_shell() -> Option<String> {
     })?;
     let path = std::env::var("PATH").ok()?;
     path.split(':').map(|dir| format!("{dir}/{name}")).find(|file| file.starts_with('/') && Path::new(file).is_file())
-}
-
-/// Returns the umask of this process, in octal. No other thread may create a file meanwhile.
-pub(super) fn umask() -> String {
-    let mask = rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    rustix::process::umask(mask);
-    format!("{:03o}", mask.bits())
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use flockwork_client::jobs::of_parallel::ENTER_DIR;
 use flockwork_client::output::error::Failure;
 use flockwork_client::output::render::{note, warn};
 use flockwork_client::session::Session;
+use flockwork_client::settings::process::umask;
 use flockwork_model::array::shell_line::PARALLEL_NUMBER_VARIABLE;
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork_model::crowding::GATE_VARIABLE;
@@ -21,7 +22,7 @@ use flockwork_run::submit::current_dir;
 use flockwork_workspace::input_files::{LocalInputs, Project, SharedInputs, Stored};
 use flockwork_workspace::software::{SoftwareSender, environments_among, is_index_variable, without_index_logins};
 
-use super::environment::{Environment, may_hold_function, umask};
+use super::environment::{Environment, may_hold_function};
 use super::files::columns;
 use super::files::paths::PathTemplates;
 use super::fingerprint::Fingerprints;

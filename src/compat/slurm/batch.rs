@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use flockwork_client::output::error;
 use flockwork_client::output::error::{Failure, Outcome};
+use flockwork_client::settings::process::variable;
 use flockwork_client::signals::caught::CaughtSignals;
 use flockwork_run::pod::inheritance::DEVICE_VARIABLES;
 use rustix::io::Errno;
@@ -77,7 +78,6 @@ pub(super) struct JobIdentity {
 impl JobIdentity {
     /// Reads the identity from the environment. `None` outside of a job.
     pub(super) fn of_this_job() -> Option<Self> {
-        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let array = variable("FLOCKWORK_ARRAY");
         Some(Self {
             number: JobNumber::of_id(&array.clone().or_else(|| variable("FLOCKWORK_JOB_ID"))?)?,

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flockwork_client::output::error::{Failure, Outcome, exit};
+use flockwork_client::settings::process::variable;
 use flockwork_client::settings::text;
 use flockwork_client::signals::caught::CaughtSignals;
 use flockwork_run::pod::inheritance::DEVICE_VARIABLES;
@@ -34,10 +35,6 @@ const MAX_TASKS: u32 = 512;
 
 /// How long tasks may take to end after `SIGTERM`, as with the default `KillWait` of Slurm.
 const KILL_DELAY: Duration = Duration::from_secs(30);
-
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
 
 fn number(name: &str) -> Option<u32> {
     variable(name)?.parse().ok()

@@ -10,6 +10,7 @@ use flockwork_client::jobs::watcher::wait_once;
 use flockwork_client::output::error::{Failure, Outcome, exit};
 use flockwork_client::session::Session;
 use flockwork_client::settings::os_user::user;
+use flockwork_client::settings::process::umask;
 use flockwork_client::settings::text;
 use flockwork_client::signals::sigterm::OnSigterm;
 use flockwork_client::spec_check::check;
@@ -315,7 +316,7 @@ async fn spec_of(
         cwd: context.cwd,
         cwd_origin: if flags.chdir.is_none() { current_dir::origin(needed_for) } else { None },
         submitter_env,
-        umask: Some(format!("{:03o}", own_umask())),
+        umask: Some(umask()),
         cpus: if need.reserves_cpus { Cpus::whole(need.cpus) } else { Cpus::default() },
         slots: whole.map_or(1, |whole| whole.size.slots),
         memory: Memory { bytes: need.memory_bytes },
@@ -362,13 +363,6 @@ fn time_until(option: &str, value: Option<&str>) -> Result<Option<Duration>, Fai
             .map_err(|why| Failure::usage(format!("--{option}={text}: {why}")))
     };
     value.map(read).transpose()
-}
-
-fn own_umask() -> u32 {
-    // The only call that returns the umask also sets it.
-    let umask = rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
-    rustix::process::umask(umask);
-    umask.bits()
 }
 
 fn in_text((name, value): (std::ffi::OsString, std::ffi::OsString)) -> Option<(String, String)> {

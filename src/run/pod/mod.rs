@@ -15,6 +15,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
 use flockwork_client::output::render::note;
+use flockwork_client::settings::process::variable;
 use flockwork_model::blob::MAX_RESULT_BYTES;
 use flockwork_model::file::FileRef;
 use flockwork_model::pod::TASKS_ARGUMENT;
@@ -80,7 +81,6 @@ pub struct PodApi {
 impl PodApi {
     /// Reads the environment that the node set for this job.
     pub fn of_this_job() -> Result<Self, Failure> {
-        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         match (variable("FLOCKWORK_POD_URL"), variable("FLOCKWORK_POD_TOKEN")) {
             (Some(url), Some(token)) => Ok(Self { url, token, client: OnceLock::new() }),
             _ => Err(Failure::usage(

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use flockwork_client::output::error::Failure;
 use flockwork_client::output::render::note;
+use flockwork_client::settings::process::variable;
 use flockwork_model::spec::{Driver, SUBMITTER_VARIABLES};
 
 /// The fields of a spec that come from the submitting shell.
@@ -26,7 +27,7 @@ impl SubmitContext {
             return Ok(Self { cwd: cwd.map(str::to_owned), ..Self::default() });
         }
         let value = |name: &&str| {
-            let value = std::env::var(name).ok().filter(|value| !value.is_empty() && !env.contains_key(*name))?;
+            let value = variable(name).filter(|_| !env.contains_key(*name))?;
             Some(((*name).to_owned(), if *name == "PATH" { without_repeats(&value) } else { value }))
         };
         let submitter_env = SUBMITTER_VARIABLES.iter().filter_map(value).collect();

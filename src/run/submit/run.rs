@@ -11,8 +11,9 @@ use flockwork_client::jobs::job_status::{show_status, spinner_text};
 use flockwork_client::jobs::report::report_end;
 use flockwork_client::jobs::waiting::wait_for;
 use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::output::bars::add_spinner;
 use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use flockwork_client::output::render::{OutputForm, add_bar, note};
+use flockwork_client::output::render::{OutputForm, note};
 use flockwork_client::session::Session;
 use flockwork_client::signals::ctrl_c::CtrlC;
 use flockwork_client::signals::sigterm::{OnSigterm, cancel_and_die};
@@ -153,9 +154,7 @@ async fn follow(
     reader.checks_cwd = true;
     reader.keep_to_one_run(failed_output);
     if std::io::stderr().is_terminal() {
-        let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(spinner_text(id)));
-        spinner.enable_steady_tick(Duration::from_millis(120));
-        reader.spinner = Some(spinner);
+        reader.spinner = Some(add_spinner(spinner_text(id)));
     }
     let bar = reader.spinner.clone();
     tokio::select! {

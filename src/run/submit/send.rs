@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use flockwork_client::http::{Client, random_key};
 use flockwork_client::jobs::job_warnings;
 use flockwork_client::json;
+use flockwork_client::output::bars::add_spinner;
 use flockwork_client::output::error::{Failure, exit};
 use flockwork_client::output::render::{OutputForm, add_bar, joined, note};
 use flockwork_client::session::Session;
@@ -203,9 +203,7 @@ fn submit_progress(jobs: usize) -> ProgressBar {
         return ProgressBar::hidden();
     }
     if jobs == 1 {
-        let spinner = add_bar(ProgressBar::new_spinner().with_message("submitting"));
-        spinner.enable_steady_tick(Duration::from_millis(120));
-        return spinner;
+        return add_spinner("submitting".to_owned());
     }
     let style = ProgressStyle::with_template("{wide_bar} {pos} of {len} submitted, {elapsed}")
         .expect("the template is a valid constant");

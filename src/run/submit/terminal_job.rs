@@ -6,8 +6,9 @@ use flockwork_client::http::Client;
 use flockwork_client::jobs::job_status::show_status;
 use flockwork_client::jobs::report::report_end;
 use flockwork_client::jobs::watcher::wait_once;
+use flockwork_client::output::bars::add_spinner;
 use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
-use flockwork_client::output::render::{add_bar, note};
+use flockwork_client::output::render::note;
 use flockwork_client::signals::ctrl_c::CtrlC;
 use flockwork_client::signals::sigterm::cancel_and_die;
 use flockwork_client::signals::termination::Termination;
@@ -31,8 +32,7 @@ pub(super) async fn attach(
     mut ctrl_c: CtrlC,
     mut termination: Termination,
 ) -> Outcome {
-    let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(format!("{}: starting", short_id(id))));
-    spinner.enable_steady_tick(Duration::from_millis(120));
+    let spinner = add_spinner(format!("{}: starting", short_id(id)));
     let started = tokio::select! {
         started = await_start(client, id) => Some(started),
         never = show_status(client, id, Some(&spinner).filter(|bar| !bar.is_hidden()), None) => never,

@@ -4,6 +4,7 @@ use std::sync::Once;
 
 use flockwork_client::jobs::advice::{SERVICE_ADVICE, is_service_without_retries};
 use flockwork_client::output::render::{note, shortened, warn};
+use flockwork_client::settings::process::variable;
 use flockwork_client::settings::state::{StateFolder, enclosing_job};
 use flockwork_model::spec::Spec;
 
@@ -19,7 +20,7 @@ pub(super) fn of_spec(spec: &Spec) {
 fn of_thread_count(spec: &Spec) {
     const NAME: &str = "OMP_NUM_THREADS";
     static NOTE: Once = Once::new();
-    let Some(threads) = std::env::var(NAME).ok().filter(|value| !value.is_empty()) else { return };
+    let Some(threads) = variable(NAME) else { return };
     // Inside of a job, the node may have set the variable.
     let is_from_node = enclosing_job().is_some();
     let follows_from_cpus = threads == spec.cpus.millis.div_ceil(1_000).to_string();

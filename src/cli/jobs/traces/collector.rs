@@ -13,6 +13,7 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use flockwork_client::output::error::{Failure, Kind};
 use flockwork_client::output::render::note;
+use flockwork_client::settings::process::variable;
 use percent_encoding::percent_decode_str;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use reqwest::{Certificate, Response, Url};
@@ -153,11 +154,6 @@ fn retry_after(text: &str, now: jiff::Timestamp) -> Option<Duration> {
         Some(until.duration_since(now).try_into().unwrap_or_default())
     });
     delay.map(|delay| delay.clamp(FIRST_DELAY, MAX_RETRY_AFTER))
-}
-
-/// Returns the value of a variable. For OpenTelemetry, an empty one is not set.
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Returns the name and the value of the variable for traces that ends with `suffix`, or else of the general one.
