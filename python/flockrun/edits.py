@@ -1,4 +1,4 @@
-"""Keeps `Job.fetch` from overwriting local edits, by the rule of `src/workspace/fetch/placing.rs`.
+"""Keeps `Job.fetch` from overwriting local edits, by the rule of `src/workspace/fetch/plan.rs`.
 
 A file is an edit if it is newer than the submit, and its content came from no fetch. Both clients note what they
 write in one ledger, whose format `src/workspace/input_files/ledger.rs` defines.

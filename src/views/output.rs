@@ -120,7 +120,7 @@ pub struct MissingOutput {
 }
 
 /// The files of a job.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct FilesView {
     /// The files, in the order of their paths.
     pub files: Vec<FileView>,

@@ -1,6 +1,5 @@
-//! Downloads the files of `flockwork fetch`, and writes them. Small files of a large directory come in their packs.
+//! `Copier` downloads the files of jobs under temporary names. Small files of a large directory come in their packs.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Cursor, Write};
 use std::os::unix::fs::MetadataExt;
@@ -14,99 +13,100 @@ use flockwork_client::http::compression::ReadError;
 use flockwork_client::output::bars::with_spinner;
 use flockwork_client::output::error::{Failure, Kind};
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
-use flockwork_model::file::{FileRef, Tree, listed};
+use flockwork_model::file::{FileRef, listed};
 use flockwork_model::stored::PackPlace;
-use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, stream};
 use indicatif::ProgressBar;
 use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
+use super::cannot_write;
 use super::destination::{Destination, Partial};
+use super::file_list::JobChange;
 use super::losses::Losses;
 use super::patching::download_changes;
+use super::path_state::has_content;
+use super::plan::Policy;
 use super::staging::{Staged, Staging};
-use super::{MAX_PARALLEL_READS, Source, cannot_write, has_content};
+use super::writer::Step;
 
 /// The delay after a download has broken off without progress.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
-/// A file to copy.
+/// A file to download.
 pub(super) struct Wanted<'a> {
-    pub(super) source: &'a Source,
-    /// Its path in the job.
-    pub(super) name: String,
-    /// Its path in the destination.
-    pub(super) path: String,
+    /// The position of its change.
+    pub(super) turn: usize,
+    pub(super) change: &'a JobChange<'a>,
+    pub(super) file: FileRef,
     pub(super) place: Option<PackPlace>,
-    pub(super) is_unstored: bool,
-    pub(super) modified: Option<SystemTime>,
+    /// The path at which it will probably end. A file that is there serves as the base for a patch.
+    pub(super) path: String,
 }
 
-/// Takes a whole file, or the reason why it cannot be created.
-type Complete<'a> = dyn Fn(&Wanted<'_>, io::Result<Partial>) -> Result<(), Failure> + 'a;
+/// The steps for some files, with their turns.
+type Steps<'a> = Vec<(usize, Step<'a>)>;
 
+#[derive(Clone, Copy)]
 pub(super) struct Copier<'a> {
     pub(super) client: &'a Client,
-    pub(super) all: &'a Tree,
-    pub(super) destination: &'a Destination<'a>,
-    pub(super) dir: &'a Path,
+    pub(super) staging: Option<&'a Staging>,
+    /// Collects the files that no node can give. Without it, the first such file fails the copy.
+    pub(super) losses: Option<&'a Losses>,
     pub(super) bar: &'a ProgressBar,
-    /// Whether a file that is here already may only get its time, without a call of `complete`.
-    pub(super) keeps_equal: bool,
-    pub(super) complete: &'a Complete<'a>,
 }
 
 impl Copier<'_> {
-    /// Each file appears under its name only when it is complete.
-    pub(super) async fn copy_all(&self, mut files: Vec<Wanted<'_>>) -> Result<(), Failure> {
-        groups_of(&mut files)
-            .map(|group| self.copy(group, None))
-            .buffer_unordered(MAX_PARALLEL_READS)
-            .try_collect()
-            .await
-    }
-
-    /// Goes on after files that no node can give, and returns their paths.
-    pub(super) async fn copy_available(
-        &self,
-        mut files: Vec<Wanted<'_>>,
-        staging: Option<&Staging>,
-        losses: &Losses,
-    ) -> Result<BTreeSet<String>, Failure> {
-        let copying = groups_of(&mut files).map(|group| async move {
-            let Err(failure) = self.copy(group, staging).await else { return Ok(BTreeSet::new()) };
-            let names = group.iter().map(|file| format!("`{}` of {}", file.name, file.source.short_id));
-            let what = listed(names, group.len()).unwrap_or_default();
-            losses.add(self.client, what, Some(&group[0].source.short_id), failure).await?;
-            Ok::<_, Failure>(group.iter().map(|file| file.path.clone()).collect())
-        });
-        copying.buffer_unordered(MAX_PARALLEL_READS).try_concat().await
-    }
-
-    /// Copies one file, or files of one pack. A file that is here already only gets its mode and time.
-    async fn copy(&self, group: &[Wanted<'_>], staging: Option<&Staging>) -> Result<(), Failure> {
-        let mut pack = None;
-        for wanted in group {
-            let Wanted { source, name, path, place, is_unstored, modified } = wanted;
-            let (file, local) = (self.all.files[path], self.dir.join(path));
-            let failed = |error: io::Error| cannot_write(&local, &error);
-            let equal = open_if_equal(&local, file).await;
-            if let (Some(place), None, None) = (place, &equal, &pack) {
-                pack = Some(self.read_pack(wanted, place.pack, staging).await?);
+    /// Copies one file, or files of one pack. Returns no steps if they are lost.
+    pub(super) async fn copy_available<'d>(
+        self,
+        group: &[Wanted<'_>],
+        destination: &'d Destination<'_>,
+        policy: Policy,
+    ) -> Result<Steps<'d>, Failure> {
+        match (self.copy(group, destination, policy).await, self.losses) {
+            (Err(failure), Some(losses)) => {
+                let job = &group[0].change.list.source.short_id;
+                let names = group.iter().map(|file| format!("`{}` of {job}", file.change.name));
+                losses.add(self.client, listed(names, group.len()).unwrap_or_default(), Some(job), failure).await?;
+                Ok(Vec::new())
             }
-            let created = self.destination.file(Path::new(path), self.all.mode_of(path, file));
-            let (mut written, partial) = match created {
+            (copied, _) => copied,
+        }
+    }
+
+    async fn copy<'d>(
+        self,
+        group: &[Wanted<'_>],
+        destination: &'d Destination<'_>,
+        policy: Policy,
+    ) -> Result<Steps<'d>, Failure> {
+        let Self { client, staging, bar, .. } = self;
+        let mut pack = None;
+        let mut steps = Vec::new();
+        for &Wanted { turn, change, file, place, ref path } in group {
+            let JobChange { list, name, mode, modified, .. } = *change;
+            let source = list.source;
+            let local = &destination.path.join(path);
+            let failed = |error| cannot_write(local, &error);
+            let equal = open_if_equal(local, file).await;
+            if let (Some(place), None, None) = (place, &equal, &pack) {
+                pack = Some(self.read_pack(change, place.pack, local).await?);
+            }
+            let (mut written, partial) = match destination.file(path, mode) {
                 Ok(created) => created,
                 Err(error) => {
-                    (self.complete)(wanted, Err(error))?;
+                    steps.push((turn, Step::Refuse(error)));
                     continue;
                 }
             };
             if let Some(equal) = equal {
-                self.bar.inc(if pack.is_some() { 0 } else { file.size });
-                if self.keeps_equal
+                bar.inc(if pack.is_some() { 0 } else { file.size });
+                // With `--sync`, a file gets its time only in its turn.
+                if policy != Policy::ThreeWay
                     && can_stand_for(&equal, &written).map_err(failed)?
                     && equal.set_modified(modified.unwrap_or_else(SystemTime::now)).is_ok()
                 {
+                    steps.push((turn, Step::Report));
                     continue;
                 }
                 written = fill(written, &partial, Staged { file: equal, spare_path: None }).await.map_err(failed)?;
@@ -116,22 +116,23 @@ impl Copier<'_> {
                     .map_err(failed)?;
             } else if let Some(content) = source.small_file(file) {
                 written.write_all(content).map_err(failed)?;
-                self.bar.inc(file.size);
+                bar.inc(file.size);
             } else {
-                let route = if *is_unstored {
-                    self.client.unstored_file(source.id, name)
+                let is_unstored = list.unstored.contains(name);
+                let route = if is_unstored {
+                    client.unstored_file(source.id, name)
                 } else {
-                    source.version.content(self.client, source.id, name, file)
+                    source.version.content(client, source.id, name, file)
                 };
                 if let Some(staging) = staging
-                    && let Some(staged) = staging.take(&route, file, self.bar).await?
+                    && let Some(staged) = staging.take(&route, file, bar).await?
                 {
                     written = fill(written, &partial, staged).await.map_err(failed)?;
-                } else if *is_unstored
-                    || !download_changes(self.client, file, &local, &mut written, self.bar).await.map_err(failed)?
+                } else if is_unstored
+                    || !download_changes(client, file, local, &mut written, bar).await.map_err(failed)?
                 {
                     let mut target = tokio::fs::File::from_std(written);
-                    let length = download(&route, file, &mut target, &local, self.bar).await;
+                    let length = download(&route, file, &mut target, local, bar).await;
                     written = target.into_std().await;
                     if let (Err(_), Some(staging)) = (&length, staging) {
                         staging.add_unfinished(file.id, &partial);
@@ -142,26 +143,26 @@ impl Copier<'_> {
             // Some shared file systems let nobody set a time.
             modified.map(|time| written.set_modified(time));
             flockwork_io::written::close(written).map_err(failed)?;
-            (self.complete)(wanted, Ok(partial))?;
+            steps.push((turn, Step::Place(Some(partial))));
         }
-        Ok(())
+        Ok(steps)
     }
 
-    async fn read_pack(&self, wanted: &Wanted<'_>, pack: FileRef, staging: Option<&Staging>) -> Result<Bytes, Failure> {
-        let Wanted { source, name, path, .. } = wanted;
+    /// Reads the pack that has the file of `change`.
+    async fn read_pack(self, change: &JobChange<'_>, pack: FileRef, local: &Path) -> Result<Bytes, Failure> {
+        let source = change.list.source;
         if let Some(content) = source.small_file(pack) {
             self.bar.inc(pack.size);
             return Ok(content.clone());
         }
-        let route = source.version.pack(self.client, source.id, name, pack);
-        let local = self.dir.join(path);
+        let route = source.version.pack(self.client, source.id, change.name, pack);
         let mut bytes = Cursor::new(Vec::new());
-        if let Some(staging) = staging
+        if let Some(staging) = self.staging
             && let Some(mut staged) = staging.take(&route, pack, self.bar).await?
         {
-            io::copy(&mut staged.file, bytes.get_mut()).map_err(|error| cannot_write(&local, &error))?;
+            io::copy(&mut staged.file, bytes.get_mut()).map_err(|error| cannot_write(local, &error))?;
         } else {
-            download(&route, pack, &mut bytes, &local, self.bar).await?;
+            download(&route, pack, &mut bytes, local, self.bar).await?;
         }
         Ok(bytes.into_inner().into())
     }
@@ -185,15 +186,15 @@ fn can_stand_for(old: &File, new: &File) -> io::Result<bool> {
 }
 
 /// A group is one file, or the files of one pack.
-fn groups_of<'a, 'b>(files: &'a mut [Wanted<'b>]) -> impl Stream<Item = &'a [Wanted<'b>]> {
+pub(super) fn groups_of<'a, 'b>(files: &'a mut [Wanted<'b>]) -> impl Stream<Item = &'a [Wanted<'b>]> {
     let pack_of = |file: &Wanted<'_>| file.place.map(|place| place.pack);
     // The files of one job follow each other, because a node remembers only the last lists.
-    files.sort_by_key(|file| (file.source.id, pack_of(file)));
+    files.sort_by_key(|file| (file.change.list.source.id, pack_of(file)));
     stream::iter(files.chunk_by(move |one, other| one.place.is_some() && pack_of(one) == pack_of(other)))
 }
 
 /// Gives the new file `empty` the staged content. Returns the file that `partial` then stands for.
-async fn fill(mut empty: File, partial: &Partial, Staged { mut file, spare_path }: Staged) -> io::Result<File> {
+async fn fill(mut empty: File, partial: &Partial<'_>, Staged { mut file, spare_path }: Staged) -> io::Result<File> {
     if let Some(path) = spare_path
         && partial.adopt(&empty, &file, &path)?
     {

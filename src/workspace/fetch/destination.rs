@@ -1,4 +1,4 @@
-//! Writes fetched files, links and directories below the directory of `fetch --to`.
+//! Writes fetched files, links and directories below one local directory.
 //!
 //! - Only the named paths change. A file appears under its name when it is complete.
 //! - No link below the directory is followed. Otherwise a job that knows where its files will be copied could prepare
@@ -7,16 +7,18 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::SystemTime;
 
 use flockwork_model::file::DIRECTORY_MODE;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
+use super::path_state::{directory_of, parents_of};
 use crate::input_files::temporary_names::temporary_name;
 
 /// The rights of the owner in a mode.
@@ -24,44 +26,43 @@ const OWNER_BITS: u32 = 0o700;
 
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 
-/// The directory into which files are copied.
+/// The directory into which files are copied. All paths are relative to it, and have no `.` and no `..`.
 pub(super) struct Destination<'a> {
+    pub(super) path: &'a Path,
     top: OwnedFd,
     /// The modes of the job's directories, where they are not the usual one.
-    modes: &'a BTreeMap<String, u32>,
+    modes: BTreeMap<String, u32>,
     /// New directories that their owner may not write to in the end, with their modes.
-    to_restrict: RefCell<BTreeMap<PathBuf, u32>>,
+    to_restrict: RefCell<BTreeMap<String, u32>>,
 }
 
 impl<'a> Destination<'a> {
-    pub(super) fn open(dir: &Path, modes: &'a BTreeMap<String, u32>) -> io::Result<Self> {
-        std::fs::create_dir_all(dir)?;
-        Ok(Self { top: rustix::fs::open(dir, DIRECTORY_FLAGS, Mode::empty())?, modes, to_restrict: RefCell::default() })
+    pub(super) fn open(path: &'a Path, modes: BTreeMap<String, u32>) -> io::Result<Self> {
+        std::fs::create_dir_all(path)?;
+        let top = rustix::fs::open(path, DIRECTORY_FLAGS, Mode::empty())?;
+        Ok(Self { path, top, modes, to_restrict: RefCell::default() })
     }
 
     /// Opens the directory `path`, and creates it if it is missing. An existing directory keeps its mode.
-    pub(super) fn directory(&self, path: &Path) -> io::Result<OwnedFd> {
+    pub(super) fn directory(&self, path: &str) -> io::Result<OwnedFd> {
         // One call serves a directory that exists. The walk creates the others, explains errors, and works before Linux 5.6.
         let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        if !path.as_os_str().is_empty()
-            && let Ok(dir) = rustix::fs::openat2(&self.top, path, DIRECTORY_FLAGS, Mode::empty(), rules)
-        {
+        if let Ok(dir) = rustix::fs::openat2(&self.top, path, DIRECTORY_FLAGS, Mode::empty(), rules) {
             return Ok(dir);
         }
-        let (mut dir, mut below) = (self.top.try_clone()?, PathBuf::new());
-        for name in path {
-            below.push(name);
-            let mode = below.to_str().and_then(|below| self.modes.get(below)).copied().unwrap_or(DIRECTORY_MODE);
+        let mut dir = self.top.try_clone()?;
+        for (below, name) in parents_of(path).chain([path]).zip(path.split('/')) {
+            let mode = self.modes.get(below).copied().unwrap_or(DIRECTORY_MODE);
             match rustix::fs::mkdirat(&dir, name, Mode::from(mode | OWNER_BITS)) {
                 Ok(()) if mode & OWNER_BITS != OWNER_BITS => {
-                    self.to_restrict.borrow_mut().insert(below.clone(), mode);
+                    self.to_restrict.borrow_mut().insert(below.to_owned(), mode);
                 }
                 Ok(()) | Err(Errno::EXIST) => {}
                 Err(error) => return Err(error.into()),
             }
             dir = match rustix::fs::openat(&dir, name, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty()) {
                 Err(Errno::NOTDIR | Errno::LOOP) => {
-                    return Err(io::Error::other(format!("{} is no directory, or a link", name.display())));
+                    return Err(io::Error::other(format!("{name} is no directory, or a link")));
                 }
                 opened => opened?,
             };
@@ -69,68 +70,66 @@ impl<'a> Destination<'a> {
         Ok(dir)
     }
 
-    /// Creates a file that [`Partial::complete`] moves to `path`.
-    pub(super) fn file(&self, path: &Path, mut mode: u32) -> io::Result<(std::fs::File, Partial)> {
-        let partial = self.partial(path)?;
-        if let Ok(old) = rustix::fs::statat(&partial.parent, &partial.name, AtFlags::SYMLINK_NOFOLLOW)
-            && FileType::from_raw_mode(old.st_mode) == FileType::RegularFile
+    /// Opens the directory above `path`, and returns it with the last name of the path.
+    fn place_of<'p>(&self, path: &'p str) -> io::Result<(OwnedFd, &'p str)> {
+        match path.rsplit_once('/') {
+            Some((parent, name)) => Ok((self.directory(parent)?, name)),
+            None => Ok((self.top.try_clone()?, path)),
+        }
+    }
+
+    /// Creates a file beside `path`, with the mode that it needs there.
+    pub(super) fn file(&self, path: &str, mut mode: u32) -> io::Result<(File, Partial<'_>)> {
+        let (parent, name) = &self.place_of(path)?;
+        if let Ok(old) = rustix::fs::statat(parent, *name, AtFlags::SYMLINK_NOFOLLOW)
+            && FileType::from_raw_mode(old.st_mode).is_file()
         {
             mode &= old.st_mode | OWNER_BITS;
         }
+        let temporary = temporary_name();
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(&partial.parent, &partial.temporary, flags, Mode::from(mode))?;
-        Ok((file.into(), partial))
+        let file = rustix::fs::openat(parent, &temporary, flags, Mode::from(mode))?;
+        Ok((file.into(), self.partial(path, &temporary)))
     }
 
-    pub(super) fn link(&self, path: &Path, target: &str) -> io::Result<()> {
-        let partial = self.partial(path)?;
-        rustix::fs::symlinkat(target, &partial.parent, &partial.temporary)?;
-        partial.complete()
+    pub(super) fn link(&self, path: &str, target: &str) -> io::Result<()> {
+        let temporary = temporary_name();
+        rustix::fs::symlinkat(target, self.place_of(path)?.0, &temporary)?;
+        self.partial(path, &temporary).complete(path, None)
     }
 
-    /// Moves a whole file to `path`, which may differ from the path for which it was created.
-    pub(super) fn complete_at(&self, mut partial: Partial, path: &Path, mode: Option<u32>) -> io::Result<()> {
-        set_mode(&partial.parent, Path::new(&partial.temporary), mode);
-        let (parent, name) = &self.place_of(path)?;
-        rustix::fs::renameat(&partial.parent, &partial.temporary, parent, name)?;
-        partial.temporary.clear();
-        Ok(())
+    fn partial(&self, beside: &str, temporary: &str) -> Partial<'_> {
+        Partial { destination: self, path: format!("{}{temporary}", directory_of(beside)) }
     }
 
-    /// Moves an entry within the directory.
-    pub(super) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let old = self.partial(from)?;
-        let new = self.partial(to)?;
-        Ok(rustix::fs::renameat(&old.parent, &old.name, &new.parent, &new.name)?)
+    /// Moves an entry within the directory. This replaces a file at `to`.
+    pub(super) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let (old_parent, old_name) = self.place_of(from)?;
+        let (parent, name) = self.place_of(to)?;
+        Ok(rustix::fs::renameat(old_parent, old_name, parent, name)?)
     }
 
     /// Sets the time of a file or directory.
-    pub(super) fn touch(&self, path: &Path, time: SystemTime, mode: Option<u32>) -> io::Result<()> {
-        let (parent, name) = &self.place_of(path)?;
+    pub(super) fn touch(&self, path: &str, time: SystemTime, mode: Option<u32>) -> io::Result<()> {
+        let (parent, name) = self.place_of(path)?;
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         // Some shared file systems let nobody set a time.
-        let _ = std::fs::File::from(rustix::fs::openat(parent, name, flags, Mode::empty())?).set_modified(time);
-        set_mode(parent, name, mode);
+        let _ = File::from(rustix::fs::openat(parent, name, flags, Mode::empty())?).set_modified(time);
+        self.set_mode(path, mode);
         Ok(())
     }
 
-    /// Keeps a whole file for `path` under its temporary name, without a descriptor: a million of them may wait.
-    pub(super) fn park(&self, mut partial: Partial, path: &Path) -> Parked<'_> {
-        Parked { destination: self, path: path.to_owned(), temporary: std::mem::take(&mut partial.temporary) }
-    }
-
-    fn partial(&self, path: &Path) -> io::Result<Partial> {
-        let (parent, name) = self.place_of(path)?;
-        Ok(Partial { parent, name, temporary: temporary_name() })
-    }
-
-    /// Opens the directory above `path`, and returns it with the last name of the path.
-    fn place_of(&self, path: &Path) -> io::Result<(OwnedFd, PathBuf)> {
-        Ok((self.directory(path.parent().unwrap_or(Path::new("")))?, path.file_name().unwrap_or_default().into()))
+    /// Some file systems have no modes.
+    fn set_mode(&self, path: &str, mode: Option<u32>) {
+        if let Some(mode) = mode
+            && let Ok((parent, name)) = self.place_of(path)
+        {
+            let _ = rustix::fs::chmodat(parent, name, Mode::from(mode), AtFlags::empty());
+        }
     }
 
     /// Gives the new directories their final modes.
-    pub(super) fn complete(self) -> io::Result<()> {
+    pub(super) fn complete(&self) -> io::Result<()> {
         self.to_restrict.take().into_iter().rev().try_for_each(|(path, mode)| {
             let dir = self.directory(&path)?;
             Ok(rustix::fs::fchmod(&dir, Mode::from(rustix::fs::fstat(&dir)?.st_mode & (mode | !OWNER_BITS)))?)
@@ -138,71 +137,50 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// Some file systems have no modes.
-fn set_mode(parent: &OwnedFd, name: &Path, mode: Option<u32>) {
-    if let Some(mode) = mode {
-        let _ = rustix::fs::chmodat(parent, name, Mode::from(mode), AtFlags::empty());
-    }
-}
-
 /// A file that does not have its final name yet. It is deleted if it is dropped before.
-pub(super) struct Partial {
-    parent: OwnedFd,
-    name: PathBuf,
-    temporary: String,
+///
+/// It holds no descriptor, because a million of them may wait for their turns.
+pub(super) struct Partial<'a> {
+    destination: &'a Destination<'a>,
+    /// Empty after [`complete`](Self::complete).
+    path: String,
 }
 
-impl Partial {
+impl Partial<'_> {
     /// Moves `content` from `path` to the place of the new file `empty`, and gives it the same mode. Returns false if the
     /// caller must copy instead: a move cannot leave its file system, and inherits no group and no ACL.
-    pub(super) fn adopt(&self, empty: &std::fs::File, content: &std::fs::File, path: &Path) -> io::Result<bool> {
+    pub(super) fn adopt(&self, empty: &File, content: &File, path: &Path) -> io::Result<bool> {
         let has_acl = |file| rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut [0_u8; 0]).is_ok();
         let wanted = empty.metadata()?;
+        let (parent, name) = self.destination.place_of(&self.path)?;
         Ok(wanted.gid() == content.metadata()?.gid()
             && !has_acl(empty)
             && !has_acl(content)
             && content.set_permissions(wanted.permissions()).is_ok()
-            && rustix::fs::renameat(rustix::fs::CWD, path, &self.parent, &self.temporary).is_ok())
+            && rustix::fs::renameat(rustix::fs::CWD, path, parent, name).is_ok())
     }
 
+    /// Moves the file to a path that need not lie in the destination.
     pub(super) fn move_to(&self, path: &Path) -> io::Result<()> {
-        Ok(rustix::fs::renameat(&self.parent, &self.temporary, rustix::fs::CWD, path)?)
+        let (parent, name) = self.destination.place_of(&self.path)?;
+        Ok(rustix::fs::renameat(parent, name, rustix::fs::CWD, path)?)
     }
 
-    /// Gives the file its final name. This replaces an older file.
-    pub(super) fn complete(self) -> io::Result<()> {
-        Ok(rustix::fs::renameat(&self.parent, &self.temporary, &self.parent, &self.name)?)
+    /// Gives the file its final name, which may differ from that for which it was created. This replaces an older file.
+    pub(super) fn complete(mut self, path: &str, mode: Option<u32>) -> io::Result<()> {
+        self.destination.set_mode(&self.path, mode);
+        self.destination.rename(&self.path, path)?;
+        self.path.clear();
+        Ok(())
     }
 }
 
-impl Drop for Partial {
+impl Drop for Partial<'_> {
     fn drop(&mut self) {
-        // After `complete`, no file has this name.
-        if !self.temporary.is_empty() {
-            let _ = rustix::fs::unlinkat(&self.parent, &self.temporary, AtFlags::empty());
-        }
-    }
-}
-
-/// A [`Partial`] that waits for its turn. It is deleted if it is dropped.
-pub(super) struct Parked<'a> {
-    destination: &'a Destination<'a>,
-    path: PathBuf,
-    temporary: String,
-}
-
-impl Parked<'_> {
-    pub(super) fn take(&mut self) -> io::Result<Partial> {
-        let mut partial = self.destination.partial(&self.path)?;
-        partial.temporary = std::mem::take(&mut self.temporary);
-        Ok(partial)
-    }
-}
-
-impl Drop for Parked<'_> {
-    fn drop(&mut self) {
-        if !self.temporary.is_empty() {
-            drop(self.take());
+        if !self.path.is_empty()
+            && let Ok((parent, name)) = self.destination.place_of(&self.path)
+        {
+            let _ = rustix::fs::unlinkat(parent, name, AtFlags::empty());
         }
     }
 }
@@ -211,13 +189,15 @@ impl Drop for Parked<'_> {
 mod tests {
     use std::fs;
     use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::path::PathBuf;
 
     use super::*;
 
     fn write(dir: &Path, path: &str, mode: u32) -> io::Result<()> {
-        let (mut file, partial) = Destination::open(dir, &BTreeMap::new())?.file(Path::new(path), mode)?;
+        let destination = Destination::open(dir, BTreeMap::new())?;
+        let (mut file, partial) = destination.file(path, mode)?;
         io::Write::write_all(&mut file, b"new")?;
-        partial.complete()
+        partial.complete(path, None)
     }
 
     #[test]
@@ -243,7 +223,7 @@ mod tests {
         }
         write(dir.path(), "mesh", 0o644).unwrap();
         write(dir.path(), &"n".repeat(255), 0o644).unwrap();
-        drop(Destination::open(dir.path(), &BTreeMap::new()).unwrap().file(Path::new("interrupted"), 0o644).unwrap());
+        drop(Destination::open(dir.path(), BTreeMap::new()).unwrap().file("interrupted", 0o644).unwrap());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
         assert_eq!(fs::read_to_string(dir.path().join("mesh.part")).unwrap(), "old");
         assert_eq!(fs::metadata(dir.path().join("mesh")).unwrap().permissions().mode() & 0o777, 0o600);

@@ -2,20 +2,14 @@
 //!
 //! The directory must be empty. So nothing is overwritten, no two versions mix, and hidden files can do no harm.
 
-use std::collections::BTreeSet;
-use std::path::Path;
-
-use flockwork_client::output::bars::progress_bar;
 use flockwork_client::output::error::{Failure, Kind, Outcome, exit};
 use flockwork_client::output::render::{note, printable};
-use flockwork_model::stored::{Contents, TimeOrder};
 use flockwork_views::{JobView, short_id};
 
-use super::copying::Wanted;
-use super::destination::Destination;
-use super::placing::Placer;
+use super::file_list::FileList;
+use super::merging::Merged;
 use super::selection::select;
-use super::{Fetch, Source, cannot_write, files_of, print_path};
+use super::{Fetch, Source, cannot_write, print_path};
 
 /// The name of the file that gets the standard input.
 const STDIN_FILE: &str = "flockwork-stdin";
@@ -36,16 +30,16 @@ impl Fetch<'_> {
         for array in further {
             sources.push(Source::of(&self.client.job(array).await?, self.args.version));
         }
-        let mut all = Contents::default();
+        let mut lists = Vec::new();
         for source in &sources {
-            let (list, _) = files_of(self.client, source, false).await?;
-            let conflict = |path| Failure::new(Kind::Refused, format!("the arrays got different files `{path}`"));
-            all.merge(&list.contents, &mut BTreeSet::new()).map_err(conflict)?;
+            lists.push(FileList::read(self.client, source).await?);
         }
         let stdin = job.spec.stdin.as_ref().filter(|_| self.args.paths.is_empty());
         if !self.args.paths.is_empty() {
-            select(&self.args.paths, std::slice::from_mut(&mut all.tree))?;
+            select(&self.args.paths, &mut lists)?;
         }
+        let mut all = Merged::of(&lists, false)
+            .map_err(|path| Failure::new(Kind::Refused, format!("the arrays got different files `{path}`")))?;
         for (path, source) in &job.spec.files_from {
             let (path, source) = (printable(path), short_id(source));
             note(&format!(
@@ -58,7 +52,9 @@ impl Fetch<'_> {
         if job.retry_of.is_some() {
             note(&format!("these are the inputs of the retry {id}; the id of an earlier run gives the earlier ones"));
         }
-        self.write_inputs(job, &sources, &all, to).await?;
+        all.write(self, job, to).await?;
+        // The usual hint names `retry`, which cannot make an input again.
+        self.arrived.take().check(self.losses).map_err(|failure| Failure { hint: None, ..failure })?;
         if let Some(stdin) = stdin {
             let path = to.join(STDIN_FILE);
             let written =
@@ -67,28 +63,5 @@ impl Fetch<'_> {
             print_path(self.session, &path)?;
         }
         Ok(exit::SUCCESS)
-    }
-
-    async fn write_inputs(self, job: &JobView, sources: &[Source], all: &Contents, to: &Path) -> Result<(), Failure> {
-        let (newest, now) = (all.times.values().copied().max().unwrap_or_default(), std::time::SystemTime::now());
-        // Stored files are read by their ids, so any source serves.
-        let files = all.tree.files.iter().map(|(name, file)| Wanted {
-            source: &sources[0],
-            name: name.clone(),
-            path: name.clone(),
-            place: all.places.get(&file.id).copied(),
-            is_unstored: false,
-            modified: all.times.get(name).map(|rank| TimeOrder::time_of(*rank, newest, now)),
-        });
-        let destination =
-            Destination::open(to, &all.tree.attributes.directories).map_err(|error| cannot_write(to, &error))?;
-        let bar = progress_bar(all.tree.files.values().map(|file| file.size).sum());
-        let arrived = Placer::new(job, sources, destination, to).write(self, &all.tree, files.collect(), &bar).await?;
-        bar.finish_and_clear();
-        for path in &arrived.paths {
-            print_path(self.session, &to.join(path))?;
-        }
-        // The usual hint names `retry`, which cannot make an input again.
-        arrived.check(self.losses).map_err(|failure| Failure { hint: None, ..failure })
     }
 }

@@ -3,31 +3,38 @@
 //! The files of an array's tasks come into one directory. If their names can be equal, each task gets a directory in it.
 //! The files of a retried task come from the run that counts.
 
+mod arrival;
 mod bulk_lists;
 mod copying;
 mod destination;
+mod file_list;
 mod follow;
 mod inputs;
+mod journals;
 pub mod losses;
+mod merging;
 pub mod named;
+mod observer;
+mod open_files;
 mod parts;
 mod patching;
-mod placing;
+mod path_state;
+mod plan;
 mod report;
+mod root;
 mod selection;
 mod staging;
 pub mod sync;
-mod verdict;
+mod trash;
 mod version;
+mod writer;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use clap::Args;
-use destination::Destination;
 use flockwork_client::http::Client;
 use flockwork_client::jobs::collecting::mark_if_ended;
 use flockwork_client::jobs::names::Intent;
@@ -41,27 +48,25 @@ use flockwork_client::output::render::{add_bar, note, printable};
 use flockwork_client::session::Session;
 use flockwork_client::signals::termination::Termination;
 use flockwork_model::array::{Row, differs_between_tasks};
-use flockwork_model::file::{Attributes, FileRef, TOP, Tree, check_path, listed};
+use flockwork_model::file::{Tree, listed};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::notes::NoteKind;
-use flockwork_model::stored::{Contents, TimeOrder};
+use flockwork_model::spec::Spec;
 use flockwork_model::time::Timestamp;
-use flockwork_views::{AttemptView, FileView, FilesView, JobView, OriginalsView};
+use flockwork_views::{AttemptView, FilesView, JobView};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use self::bulk_lists::SmallFiles;
-use self::copying::Wanted;
+use self::file_list::FileList;
 use self::losses::{Losses, has_no_copy};
-use self::placing::Placer;
+use self::merging::Merged;
 use self::report::Arrived;
 use self::selection::select;
 use self::staging::Staging;
-use self::verdict::Entry;
 use self::version::Version;
-use crate::input_files;
-use crate::input_files::{Written, reference_of};
+use crate::input_files::{Fact, PROJECT, Written};
 
 /// The number of tasks whose notes are shown.
 const MAX_SHOWN_NOTES: usize = 5;
@@ -104,39 +109,6 @@ impl FetchArgs {
         } else {
             self.paths.clone()
         }
-    }
-}
-
-/// The files of one job.
-#[derive(Debug, Default)]
-struct FileList {
-    contents: Contents,
-    /// The paths of the files that only the node of the job has.
-    unstored: BTreeSet<String>,
-    originals: OriginalsView,
-}
-
-impl FileList {
-    /// Returns the entry that a job with `sync` got at this path.
-    fn sent(&self, name: &str) -> Option<Entry> {
-        Entry::of(&self.originals.files, &self.originals.links, name)
-    }
-
-    /// The files and links that a job with `sync` has deleted. This is true only as long as no files are deselected.
-    fn deleted_files(&self) -> impl Iterator<Item = &str> {
-        let sent = self.originals.files.keys().chain(self.originals.links.keys());
-        sent.map(String::as_str).filter(|name| self.left(name).is_none())
-    }
-
-    /// Returns the file or link that the job has left at this path.
-    fn left(&self, name: &str) -> Option<Entry> {
-        Entry::of(&self.contents.tree.files, &self.contents.tree.attributes.links, name)
-    }
-
-    /// Whether a deleted entry is in the way, because the job has put a file in place of a directory, or the reverse.
-    fn is_in_the_way(&self, name: &str) -> bool {
-        self.contents.tree.select(name).is_some()
-            || name.match_indices('/').any(|(at, _)| self.left(&name[..at]).is_some())
     }
 }
 
@@ -187,7 +159,7 @@ struct Source {
 
 impl Source {
     /// Whether `list` is the whole result. It is also if it has the very files that the notes miss.
-    fn is_whole_with(&self, list: &FileList, is_synced: bool) -> bool {
+    fn is_whole_with(&self, list: &FileList<'_>, is_synced: bool) -> bool {
         let is_from_above = |path: &str| {
             let top = path.split('/').next().unwrap_or_default();
             top.starts_with("above") && top.contains(".flockwork-")
@@ -195,15 +167,20 @@ impl Source {
         let is_delivered = |gap: &Option<NoteKind>| match gap {
             Some(NoteKind::StrandedFiles) => !list.unstored.is_empty(),
             // `--sync` promises each file in its place, and these arrive in a directory of their own.
-            Some(NoteKind::FilesAbove) => !is_synced && list.contents.tree.paths().any(is_from_above),
+            Some(NoteKind::FilesAbove) => !is_synced && list.tree.paths().any(is_from_above),
             Some(_) | None => false,
         };
         !self.is_incomplete || !self.gaps.is_empty() && self.gaps.iter().all(is_delivered)
     }
 
-    /// The beginning of the notes on its files.
-    fn label(&self, is_task: bool) -> String {
-        if is_task { format!("task {}: ", self.directory) } else { String::new() }
+    /// The directory that it got as a task of `array`, or else as a single job.
+    fn project_in(&self, array: &Spec) -> Option<ObjectId> {
+        self.project.or(project_of(array))
+    }
+
+    /// The fact that its changes have arrived in a directory.
+    fn return_fact(&self) -> Fact<'static> {
+        if self.has_succeeded { Fact::Returned(self.id) } else { Fact::ReturnedUnfinished(self.id) }
     }
 
     /// Returns `None` if the task has no such files.
@@ -223,7 +200,7 @@ impl Source {
             is_incomplete: job.incomplete,
             gaps: notes.iter().filter(|note| !note.leaves_result_whole()).map(|note| note.kind.known()).collect(),
             submitted_at: job.submitted_at,
-            project: job.spec.files_in.get(input_files::PROJECT).map(|project| project.id),
+            project: project_of(&job.spec),
             has_one_list: job.state == JobState::Succeeded
                 && job.attempts.len() == 1
                 && job.checkpoint.is_none()
@@ -239,6 +216,10 @@ impl Source {
             note: remark.map(|remark| format!("warning: {}: {remark}", job.short_id())),
         }
     }
+}
+
+fn project_of(spec: &Spec) -> Option<ObjectId> {
+    Some(spec.files_in.get(PROJECT)?.id)
 }
 
 pub async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
@@ -334,6 +315,13 @@ impl Fetch<'_> {
         }
     }
 
+    /// Prints the paths that have arrived in `to`. The problems are named at the end of the command.
+    fn report(self, arrived: Arrived, to: &Path) -> Result<(), Failure> {
+        arrived.paths.iter().try_for_each(|path| print_path(self.session, &to.join(path)))?;
+        self.arrived.borrow_mut().merge(arrived);
+        Ok(())
+    }
+
     fn raise_code(self, code: u8) {
         self.code.set(exit::combined(self.code.get(), code));
     }
@@ -356,14 +344,14 @@ impl Fetch<'_> {
 }
 
 /// Reads the list of each source, and shows its notes. With `has_others`, a list that is out of reach is only a loss.
-async fn lists_of(
+async fn lists_of<'a>(
     client: &Client,
     job: &JobView,
-    sources: &[Source],
+    sources: &'a [Source],
     has_others: bool,
     staging: Option<&Staging>,
     losses: &Losses,
-) -> Result<Vec<FileList>, Failure> {
+) -> Result<Vec<FileList<'a>>, Failure> {
     let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let mut known = BTreeMap::new();
     for source in sources.iter().filter(|source| source.has_one_list) {
@@ -376,25 +364,17 @@ async fn lists_of(
     bar.set_position(0);
     let mut listing = Vec::with_capacity(sources.len());
     for source in sources {
-        let list = known.remove(&source.id);
+        let view = known.remove(&source.id);
         listing.push(async move {
-            if let Some(list) = list {
-                return checked_list(
-                    list,
-                    source,
-                    &source.label(job.tasks.is_some()),
-                    Vec::from_iter(source.note.clone()),
-                );
-            }
-            match files_of(client, source, job.tasks.is_some()).await {
+            let (view, notes) = match view_of(client, source, view, job.tasks.is_some()).await {
                 Err(failure) if has_others || has_no_copy(&failure) => {
-                    losses
-                        .add(client, format!("the files of {}", source.short_id), Some(&source.short_id), failure)
-                        .await?;
-                    Ok((FileList::default(), Vec::new()))
+                    let id = &source.short_id;
+                    losses.add(client, format!("the files of {id}"), Some(id), failure).await?;
+                    Default::default()
                 }
-                listed => listed,
-            }
+                listed => listed?,
+            };
+            Ok::<_, Failure>((FileList::new(source, view)?, notes))
         });
     }
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
@@ -408,65 +388,34 @@ async fn lists_of(
 
 /// Copies the files of `job`, which `sources` have. Returns `None` if there are none.
 async fn copy(fetch: Fetch<'_>, job: &JobView, sources: &[Source], to: &Path) -> Result<Option<Layout>, Failure> {
-    let Fetch { session, client, args, staging, losses, .. } = fetch;
+    let Fetch { client, args, staging, losses, .. } = fetch;
     // Each step of a flow has a directory of its own.
     let has_others = job.tasks.is_some() || to != args.to;
     let mut lists = lists_of(client, job, sources, has_others, staging, losses).await?;
-    if !sources.iter().zip(&lists).all(|(source, list)| source.is_whole_with(list, job.spec.sync)) {
+    if !lists.iter().all(|list| list.source.is_whole_with(list, job.spec.sync)) {
         fetch.raise_code(exit::INCOMPLETE);
     }
     if job.spec.sync && !args.version.checkpoint {
-        return Ok(fetch.copy_changes(job, sources, lists).await?.then_some(Layout::Merged));
+        return Ok(fetch.copy_changes(job, lists).await?.then_some(Layout::Merged));
     }
-    let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();
-    let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
-    select(&args.patterns(), &mut trees)?;
+    select(&args.patterns(), &mut lists)?;
     let is_apart =
-        job.tasks.is_some() && (args.version.checkpoint || is_table_with_common_names(job) || have_equal_names(&trees));
-    let directory_of = |source: &Source| if is_apart { format!("{}/", source.directory) } else { String::new() };
-    let directory_modes =
-        sources.iter().zip(modes).flat_map(|(source, modes)| below(&directory_of(source), modes)).collect();
-    let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
-    for ((source, tree), FileList { contents: list, unstored, .. }) in sources.iter().zip(trees).zip(lists) {
-        let (newest, now) = (list.times.values().copied().max().unwrap_or_default(), SystemTime::now());
-        let (dir, Attributes { directories, links, modes }) = (directory_of(source), tree.attributes);
-        let copies = tree.files.iter().map(|(name, file)| Wanted {
-            source,
-            name: name.clone(),
-            path: format!("{dir}{name}"),
-            place: list.places.get(&file.id).copied(),
-            is_unstored: unstored.contains(name),
-            modified: list.times.get(name).map(|rank| TimeOrder::time_of(*rank, newest, now)),
-        });
-        files.extend(copies.filter(|copy| !all.files.contains_key(&copy.path)));
-        let attributes =
-            Attributes { directories: below(&dir, directories), links: below(&dir, links), modes: below(&dir, modes) };
-        all.merge(&Tree { files: below(&dir, tree.files), attributes }, &mut contested)
-            .map_err(|path| Failure::internal(format!("two tasks have different files `{path}`")))?;
-    }
-    if let Some(links) = listed(contested.iter().cloned(), contested.len()) {
+        job.tasks.is_some() && (args.version.checkpoint || is_table_with_common_names(job) || have_equal_names(&lists));
+    let mut all = Merged::of(&lists, is_apart)
+        .map_err(|path| Failure::internal(format!("two tasks have different files `{path}`")))?;
+    if let Some(links) = listed_set(&all.contested) {
         note(&format!(
             "warning: skipped links that differ between the tasks: {links}. To get them, fetch a single task"
         ));
     }
-    if all.entries() == 0 {
+    if all.tree.entries() == 0 {
         return Ok(None);
     }
-    // `--in` sends the targets of links, and `--out` may bring them back unchanged.
-    files.retain(|Wanted { path, .. }| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[path]));
-    files.retain(|Wanted { name, path, .. }| !named::is_unchanged_data(job, name, &to.join(path), all.files[path]));
-    all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
-    let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));
-    let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
-    let bar = progress_bar(all.files.values().map(|file| file.size).sum());
-    let arrived = Placer::new(job, sources, destination, to).write(fetch, &all, files, &bar).await?;
-    bar.finish_and_clear();
-    for path in &arrived.paths {
-        print_path(session, &to.join(path))?;
-    }
-    fetch.arrived.borrow_mut().merge(arrived);
+    let mut written = Written::default();
+    written.add(all.tree.paths().map(|path| to.join(path)));
+    all.write(fetch, job, to).await?;
     if job.tasks.is_some() {
-        warn_of_other_directories(to, &all, is_apart);
+        warn_of_other_directories(to, &all.tree, is_apart);
     }
     Ok(Some(if is_apart { Layout::Numbered } else { Layout::Merged }))
 }
@@ -512,7 +461,7 @@ async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> R
 
 /// Names the directories in `to` that look like those of tasks, but got nothing. An earlier sweep may have left them.
 fn warn_of_other_directories(to: &Path, fetched: &Tree, is_apart: bool) {
-    let tops: BTreeSet<&str> = paths_of(fetched).filter_map(|path| path.split('/').next()).collect();
+    let tops: BTreeSet<&str> = fetched.paths().filter_map(|path| path.split('/').next()).collect();
     let names_in = |dir: &Path| -> Vec<String> {
         let entries = dir.read_dir().into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
@@ -535,15 +484,10 @@ fn is_table_with_common_names(array: &JobView) -> bool {
         && array.spec.files_out.iter().any(|pattern| !differs_between_tasks(pattern))
 }
 
-/// Whether two of the trees have different files with one name.
-fn have_equal_names(trees: &[Tree]) -> bool {
+/// Whether two of the jobs have different files with one name.
+fn have_equal_names(lists: &[FileList<'_>]) -> bool {
     let mut known = BTreeMap::new();
-    trees.iter().flat_map(|tree| &tree.files).any(|(path, file)| *known.entry(path).or_insert(file.id) != file.id)
-}
-
-/// Puts `dir` before each path.
-fn below<T>(dir: &str, entries: BTreeMap<String, T>) -> BTreeMap<String, T> {
-    entries.into_iter().map(|(path, entry)| (format!("{dir}{path}"), entry)).collect()
+    lists.iter().flat_map(|list| &list.tree.files).any(|(path, file)| *known.entry(path).or_insert(file.id) != file.id)
 }
 
 /// Shows of how many tasks something was read.
@@ -553,14 +497,15 @@ pub fn tasks_bar(tasks: usize) -> ProgressBar {
     add_bar(ProgressBar::new(tasks as u64).with_style(style))
 }
 
-/// Whether `path`, or a directory above it, is a link in `dir`.
-fn is_behind_link(dir: &Path, path: &str) -> bool {
-    Path::new(path).ancestors().any(|part| !part.as_os_str().is_empty() && dir.join(part).is_symlink())
+/// The bar for a command that returns the files of its own job. It is hidden for up to `max_hidden` bytes.
+fn returning_bar(bytes: u64, max_hidden: usize) -> ProgressBar {
+    let bar = if bytes > max_hidden as u64 { progress_bar(bytes) } else { ProgressBar::hidden() };
+    bar.with_prefix("returning ").with_finish(ProgressFinish::AndClear)
 }
 
-fn has_content(path: &Path, file: FileRef) -> bool {
-    path.metadata().is_ok_and(|found| found.is_file() && found.len() == file.size)
-        && reference_of(path).is_ok_and(|found| found.id == file.id)
+/// Names the first of the paths for a message. Returns `None` if there are none.
+fn listed_set(paths: &BTreeSet<String>) -> Option<String> {
+    listed(paths.iter().cloned(), paths.len())
 }
 
 fn show_notes<'a>(mut notes: impl Iterator<Item = &'a String>) {
@@ -571,53 +516,37 @@ fn show_notes<'a>(mut notes: impl Iterator<Item = &'a String>) {
     }
 }
 
-/// Lists the files of a job, with notes for the user. No path and no link of the result leads out of the directory.
-async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(FileList, Vec<String>), Failure> {
+/// Returns the list of a job, which may be `known` already, with notes for the user.
+async fn view_of(
+    client: &Client,
+    source: &Source,
+    known: Option<FilesView>,
+    is_task: bool,
+) -> Result<(FilesView, Vec<String>), Failure> {
     if is_task && source.is_removed {
         return Ok((
-            FileList::default(),
+            FilesView::default(),
             vec![format!("warning: the files of task {} were removed", source.directory)],
         ));
     }
-    let (mut list, mut all_notes) = (source.version.list(client, source.id).await, Vec::from_iter(source.note.clone()));
-    let who = source.label(is_task);
-    // A task may have ended meanwhile.
-    if let Some(failure) =
-        list.as_ref().err().filter(|failure| is_task && source.version.running && failure.kind == Kind::Refused)
-    {
-        all_notes.push(format!("warning: {who}{}", failure.message));
-        list = Version::default().list(client, source.id).await;
+    let who = if is_task { format!("task {}: ", source.directory) } else { String::new() };
+    let mut notes = Vec::from_iter(source.note.clone());
+    let view = match known {
+        Some(view) => view,
+        None => match source.version.list(client, source.id).await {
+            // A task may have ended meanwhile.
+            Err(failure) if is_task && source.version.running && failure.kind == Kind::Refused => {
+                notes.push(format!("warning: {who}{}", failure.message));
+                Version::default().list(client, source.id).await?
+            }
+            view => view?,
+        },
+    };
+    notes.extend(view.notes.iter().map(|note| format!("warning: {who}{note}")));
+    if let Some(paths) = listed(view.replaced.iter().map(|path| format!("`{path}`")), view.replaced.len()) {
+        notes.push(format!("{who}replaced by a later attempt: {paths}; {}", source.earlier_versions));
     }
-    checked_list(list?, source, &who, all_notes)
-}
-
-/// Converts the answer of a node. Its notes are added to `all_notes`, and begin with `who`.
-fn checked_list(
-    FilesView { files, times, attributes, replaced, notes, originals }: FilesView,
-    source: &Source,
-    who: &str,
-    mut all_notes: Vec<String>,
-) -> Result<(FileList, Vec<String>), Failure> {
-    all_notes.extend(notes.iter().map(|note| format!("warning: {who}{note}")));
-    let replaced = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
-    all_notes.extend(
-        replaced.map(|paths| format!("{who}replaced by a later attempt: {paths}; {}", source.earlier_versions)),
-    );
-    let mut attributes = attributes.unwrap_or_default();
-    attributes.directories.remove(TOP);
-    let unstored = files.iter().filter(|file| file.unstored).map(|file| file.path.clone()).collect();
-    let places = files.iter().filter_map(|listed| Some((listed.file.id, listed.place?))).collect();
-    let files = files.into_iter().map(|FileView { path, file, .. }| (path, file));
-    let tree = Tree { files: files.collect(), attributes };
-    let valid = paths_of(&tree).try_for_each(|path| check_path("path", path));
-    valid.and_then(|()| tree.attributes.validate()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
-    let mut contents = Contents { tree, places, ..Contents::default() };
-    contents.set_times(times.into_iter());
-    Ok((FileList { contents, unstored, originals: originals.unwrap_or_default() }, all_notes))
-}
-
-fn paths_of(tree: &Tree) -> impl Iterator<Item = &String> {
-    tree.files.keys().chain(tree.attributes.links.keys()).chain(tree.attributes.directories.keys())
+    Ok((view, notes))
 }
 
 fn cannot_write(path: &Path, error: &io::Error) -> Failure {

@@ -8,8 +8,8 @@ use flockwork_client::output::error::{Failure, Kind};
 use flockwork_client::output::render::note;
 use flockwork_model::file::listed;
 
-use super::cannot_write;
 use super::losses::Losses;
+use super::{cannot_write, listed_set};
 
 /// Why the job's version of a file went beside its place. The last one explains a command with several causes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +63,9 @@ pub(super) struct Arrived {
     /// The paths that the file system has refused, with its reasons.
     refused: BTreeMap<String, String>,
     /// The paths that a job has deleted and that stay here, with the reasons.
-    undeleted: BTreeMap<String, &'static str>,
+    pub(super) undeleted: BTreeMap<String, &'static str>,
+    /// Whether a file of one job is not in its place.
+    pub(super) has_gap: bool,
     /// Whether files have arrived that the job wrote after a missing one.
     pub(super) has_files_after_gap: bool,
 }
@@ -72,7 +74,7 @@ impl Arrived {
     pub(super) fn add_conflict(&mut self, name: &str, beside: String, cause: Cause) {
         self.cause = self.cause.take().max(Some(cause));
         self.conflicts.insert((name.to_owned(), beside.clone()));
-        self.paths.remove(name);
+        self.has_gap = true;
         self.paths.insert(beside);
     }
 
@@ -81,13 +83,9 @@ impl Arrived {
         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
             return Err(cannot_write(&dir.join(name), error));
         }
-        self.paths.remove(name);
+        self.has_gap = true;
         self.refused.insert(name.to_owned(), error.to_string());
         Ok(())
-    }
-
-    pub(super) fn add_undeleted(&mut self, name: &str, why: &'static str) {
-        self.undeleted.insert(name.to_owned(), why);
     }
 
     /// Whether each file is here, at least beside its place.
@@ -124,8 +122,7 @@ impl Arrived {
         }
         losses.report("not copied")?;
         let conflicts: BTreeSet<String> = self.conflicts.iter().map(|(path, _)| format!("`{path}`")).collect();
-        let conflicts =
-            listed(conflicts.iter().cloned(), conflicts.len()).map(|paths| format!("not replaced: {paths}"));
+        let conflicts = listed_set(&conflicts).map(|paths| format!("not replaced: {paths}"));
         let refused = listed(self.refused.iter().map(|(path, why)| format!("`{path}` ({why})")), self.refused.len());
         let mut parts: Vec<String> =
             conflicts.into_iter().chain(refused.map(|paths| format!("cannot write {paths}"))).collect();

@@ -7,11 +7,11 @@ use flockwork_client::output::render::note;
 use flockwork_model::file::{TOP, Tree, link_destination, listed, plain_path, plain_pattern, quoted_pattern};
 use globset::{GlobBuilder, GlobMatcher};
 
-use super::paths_of;
+use super::file_list::FileList;
 
 /// Removes what the user does not want, and says what is surprising about the rest.
-pub(super) fn select(patterns: &[String], trees: &mut [Tree]) -> Result<(), Failure> {
-    let paths: Vec<&Path> = trees.iter().flat_map(paths_of).map(Path::new).collect();
+pub(super) fn select(patterns: &[String], lists: &mut [FileList<'_>]) -> Result<(), Failure> {
+    let paths: Vec<&Path> = lists.iter().flat_map(|list| list.tree.paths()).map(Path::new).collect();
     let wanted = Selection::new(patterns, &paths)?;
     for (text, pattern) in patterns.iter().zip(&wanted.patterns) {
         if patterns.len() > 1 && !paths.iter().any(|path| path.ancestors().any(|part| pattern.is_match(part))) {
@@ -19,7 +19,7 @@ pub(super) fn select(patterns: &[String], trees: &mut [Tree]) -> Result<(), Fail
         }
     }
     let (mut hidden, mut dangling) = (0, Vec::new());
-    for Tree { files, attributes } in trees {
+    for FileList { tree: Tree { files, attributes }, .. } in lists {
         let mut is_copied = |path: &str| {
             let included = wanted.includes(Path::new(path));
             hidden += usize::from(included == Included::Hidden);

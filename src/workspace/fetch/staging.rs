@@ -150,7 +150,7 @@ impl Staging {
     }
 
     /// Keeps the beginning of a content whose download to its final place has broken off.
-    pub(super) fn add_unfinished(&self, id: ObjectId, partial: &Partial) {
+    pub(super) fn add_unfinished(&self, id: ObjectId, partial: &Partial<'_>) {
         let path = self.path_of(id);
         if !path.exists() && partial.move_to(&path).is_ok() {
             self.entries.borrow_mut().entry(id).or_default().state = State::Unchecked;

@@ -1,13 +1,9 @@
 //! Brings the changes of jobs with `--sync` back, for `run`, `submit --wait`, `parallel` and `fetch`.
 //!
-//! - No local change is overwritten: see [`verdict`](super::verdict). A deleted file goes to the [`trash`].
+//! - No local change is overwritten: see [`plan`](super::plan). A deleted file goes to the [`trash`](super::trash).
 //! - Nothing is written into the directories of version control.
 //! - Hidden files return unasked only to the directory that has sent the job. Another user's job could otherwise plant
 //!   a file such as `.envrc`.
-
-mod arrival;
-mod in_use;
-mod trash;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,106 +14,44 @@ use flockwork_client::jobs::collecting::mark_if_ended;
 use flockwork_client::jobs::facts::exit_code_for_shell;
 use flockwork_client::jobs::watcher::wait_once;
 use flockwork_client::jobs::work::Works;
-use flockwork_client::output::bars::progress_bar;
 use flockwork_client::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use flockwork_client::output::render::note;
 use flockwork_client::signals::ctrl_c::CtrlC;
 use flockwork_client::signals::termination::Termination;
-use flockwork_model::file::{PIECE_BYTES, TOP, Tree, listed};
+use flockwork_model::file::{PIECE_BYTES, TOP};
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::{CacheKey, JobState};
+use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::local_names::VERSION_CONTROL;
 use flockwork_views::JobView;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressFinish};
 
-use self::arrival::Arrival;
-use self::in_use::OpenFiles;
-use self::trash::Trash;
+use super::arrival::Arrival;
+use super::copying::Copier;
+use super::file_list::FileList;
 use super::losses::Losses;
 use super::named::Copied;
+use super::plan::Policy;
 use super::report::Arrived;
+use super::root::Root;
 use super::staging::Staging;
 use super::version::Version;
-use super::{
-    Fetch, FileList, MAX_PARALLEL_READS, Source, cannot_write, files_of, lists_of, print_path, select, sources_of,
-};
+use super::{Fetch, MAX_PARALLEL_READS, Source, listed_set, lists_of, project_of, returning_bar, select, sources_of};
+use crate::input_files::Fact;
 use crate::input_files::temporary_names::TRASH;
-use crate::input_files::{Deletions, Fact, Ledger, PROJECT, entries_of, producer_of};
 
-/// A local directory that takes changes.
+/// A directory that this command has sent with `--sync`.
 #[derive(Debug)]
-pub struct SyncedDir {
-    path: PathBuf,
-    ledger: Ledger,
-    /// Whether this very command has sent the directory.
-    has_sent_job: bool,
-    /// Whether the command takes all changes of each job, and so also its deletions.
-    takes_all: bool,
-    open_files: OpenFiles,
-    trash: Trash,
-}
+pub struct SyncedDir(Root);
 
 impl SyncedDir {
     pub fn current() -> Self {
-        Self { has_sent_job: true, ..Self::at(Path::new(TOP)) }
-    }
-
-    fn at(path: &Path) -> Self {
-        Self {
-            path: path.to_owned(),
-            ledger: Ledger::of(path),
-            has_sent_job: false,
-            takes_all: true,
-            open_files: OpenFiles::default(),
-            trash: Trash::of(path),
-        }
+        Self(Root { has_sent_job: true, ..Root::new(Path::new(TOP), Policy::ThreeWay) })
     }
 
     /// When this directory was listed for the job. `None` if another directory has sent it.
     pub fn sent_at(&self, spec: &Spec) -> Option<SystemTime> {
-        self.ledger.time_of(&Fact::Sent(spec.files_in.get(PROJECT)?.id))
-    }
-
-    /// The same for one task, which may have got a newer directory than its array.
-    fn listed_at(&self, spec: &Spec, source: &Source) -> Option<SystemTime> {
-        source.project.map_or_else(|| self.sent_at(spec), |id| self.ledger.time_of(&Fact::Sent(id)))
-    }
-
-    /// For a job with `cache` that this directory has sent: the producer of its outputs, and the time of the listing.
-    fn producer(&self, spec: &Spec, source: &Source) -> Option<(CacheKey, SystemTime)> {
-        let project = source.project.or_else(|| Some(spec.files_in.get(PROJECT)?.id)).filter(|_| spec.cache)?;
-        Some((producer_of(spec, project), self.listed_at(spec, source)?))
-    }
-
-    /// Notes the files that the next submit of this command with `--cache` need not count as input.
-    fn note_outputs(&self, spec: &Spec, source: &Source, list: &FileList) {
-        let Some((producer, listed_at)) = self.producer(spec, source) else { return };
-        let is_array = spec.array.is_some();
-        // Nothing of a failed job can be reused, and its next run may continue from these files.
-        if !is_array && !source.has_succeeded {
-            return;
-        }
-        let entries = entries_of(&list.contents.tree);
-        let command = spec.command.as_slice();
-        if !is_array {
-            let created = entries.keys().filter(|path| list.sent(path).is_none());
-            self.ledger.add(created.map(|path| Fact::CreatedBy { command, path }));
-        }
-        // A sweep overwrites the results of its predecessors, which may have had other options. Any other file that a
-        // job has changed is state, such as a counter.
-        let is_output = |path: &str| {
-            let origin = if is_array { Fact::CameFromJob(path) } else { Fact::CreatedBy { command, path } };
-            list.sent(path).is_none() || self.ledger.has(&origin)
-        };
-        let outputs = entries.iter().filter(|(path, _)| is_output(path));
-        self.ledger.set_time(outputs.map(|(path, (content, _))| Fact::Output { producer, path, content }), listed_at);
-    }
-
-    /// `fetch` may have selected some files, and may write to another directory.
-    fn deletions(&self) -> Option<Deletions<'_>> {
-        Deletions::of_make(&self.ledger).filter(|_| self.has_sent_job)
+        self.0.sent_at(project_of(spec))
     }
 
     /// Whether this directory has sent a job with `sync`, and has not got all of its changes yet.
@@ -129,10 +63,7 @@ impl SyncedDir {
             return Ok(true);
         }
         let sources = sources_of(&mut Works::new(client), job, Version::at_end_of(job)).await?;
-        let arrival = |source: &Source| {
-            if source.has_succeeded { Fact::Returned(source.id) } else { Fact::ReturnedUnfinished(source.id) }
-        };
-        Ok(!sources.iter().all(|source| self.ledger.has(&arrival(source))))
+        Ok(!sources.iter().all(|source| self.0.ledger.has(&source.return_fact())))
     }
 
     /// Writes the changes of a task that has ended. For `before_write`, see [`copy_named`](super::named::copy_named).
@@ -143,15 +74,13 @@ impl SyncedDir {
         before_write: impl AsyncFn(Vec<PathBuf>, u64) -> Guard,
     ) -> Result<Copied, Failure> {
         let source = Source::of(task, Version::at_end_of(task));
-        let (list, _) = files_of(client, &source, false).await?;
+        let list = FileList::read(client, &source).await?;
         let bytes = bytes_in(&list);
-        let changed = list.contents.tree.paths().chain(list.deleted_files());
-        let _guard = before_write(changed.map(|path| self.path.join(path)).collect(), bytes).await;
+        let changed = list.tree.paths().chain(list.deleted_files());
+        let _guard = before_write(changed.map(|path| self.0.join(path)).collect(), bytes).await;
         let losses = Losses::default();
-        let arrived = self.write(client, task, &[source], vec![list], None, &losses).await?;
-        arrived.check(&losses)?;
-        let paths = arrived.paths.iter().map(|path| self.path.join(path)).collect();
-        Ok(Copied { bytes, paths, ..Copied::default() })
+        write_changes(&self.0, client, task, vec![list], None, &losses).await?.check(&losses)?;
+        Ok(Copied { bytes, ..Copied::default() })
     }
 
     /// Writes the changes of a job or an array that has ended.
@@ -163,81 +92,75 @@ impl SyncedDir {
         let mut sources = sources_of(&mut Works::new(client), job, Version::at_end_of(job)).await?;
         // A retry also stands for the tasks of its earlier runs, whose files the user may have edited since.
         let is_earlier = |source: &Source| source.id.without_task_number() != job.id.of_task(0).without_task_number();
-        sources.retain(|source| !(job.is_array() && is_earlier(source) && self.ledger.has(&Fact::Returned(source.id))));
+        sources
+            .retain(|source| !(job.is_array() && is_earlier(source) && self.0.ledger.has(&Fact::Returned(source.id))));
         // The command has printed the reason of a failure.
         sources.iter_mut().for_each(|source| source.note = None);
         let lists = lists_of(client, job, &sources, job.is_array(), None, losses).await?;
-        let arrived = self.write(client, job, &sources, lists, None, losses).await?;
+        let arrived = write_changes(&self.0, client, job, lists, None, losses).await?;
         if job.uncollected && arrived.has_all(losses) {
             mark_if_ended(client, job).await;
         }
         Ok(arrived)
     }
-
-    async fn write(
-        &self,
-        client: &Client,
-        job: &JobView,
-        sources: &[Source],
-        mut lists: Vec<FileList>,
-        staging: Option<&Staging>,
-        losses: &Losses,
-    ) -> Result<Arrived, Failure> {
-        let mut all = Arrived::default();
-        for path in lists.iter_mut().flat_map(remove_reserved) {
-            all.add_refusal(&self.path, &path, &std::io::Error::other(format!("--sync writes nothing into {path}")))?;
-        }
-        // This comes before the first write, so that no task replaces a file that a reused task returns too.
-        for (source, list) in sources.iter().zip(&lists) {
-            self.note_outputs(&job.spec, source, list);
-        }
-        let deletes = |source: &Source| self.takes_all && source.has_succeeded && !source.is_incomplete;
-        for (source, list) in sources.iter().zip(&lists).filter(|(source, _)| deletes(source)) {
-            self.delete(&job.spec, source, list, true, &mut all)?;
-        }
-        let bytes: u64 = lists.iter().map(bytes_in).sum();
-        // `parallel` has a bar of its own for its many small tasks.
-        let is_brief = bytes == 0 || job.number.is_some() && bytes <= PIECE_BYTES as u64;
-        let bar = if is_brief { ProgressBar::hidden() } else { progress_bar(bytes) };
-        let bar = &bar.with_prefix("returning ").with_finish(ProgressFinish::AndClear);
-        let writing = sources.iter().zip(&lists).map(|(source, list)| async move {
-            let arrival =
-                Arrival::new(self, &job.spec, source, list).map_err(|error| cannot_write(&self.path, &error))?;
-            arrival.write(client, staging, losses, bar).await
-        });
-        let mut written = stream::iter(writing).buffer_unordered(MAX_PARALLEL_READS);
-        while let Some(arrived) = written.try_next().await? {
-            all.merge(arrived);
-        }
-        // After `mv`, the old file is the only local copy as long as the new one is not in its place.
-        let may_delete = all.has_all(losses) && !all.has_conflicts();
-        for (source, list) in sources.iter().zip(&lists) {
-            if may_delete && deletes(source) {
-                self.delete(&job.spec, source, list, false, &mut all)?;
-            }
-            self.hide_from_make(list);
-        }
-        Ok(all)
-    }
 }
 
-fn bytes_in(list: &FileList) -> u64 {
-    list.contents.tree.files.values().map(|file| file.size).sum()
+/// Brings the changes of a job, or of the tasks of an array, into the root.
+async fn write_changes(
+    root: &Root,
+    client: &Client,
+    job: &JobView,
+    mut lists: Vec<FileList<'_>>,
+    staging: Option<&Staging>,
+    losses: &Losses,
+) -> Result<Arrived, Failure> {
+    let mut all = Arrived::default();
+    for path in lists.iter_mut().flat_map(remove_reserved) {
+        all.add_refusal(&root.path, &path, &std::io::Error::other(format!("--sync writes nothing into {path}")))?;
+    }
+    let mut arrivals: Vec<Arrival> = lists.iter().map(|list| Arrival::new(root, &job.spec, list)).collect();
+    // This comes before the first write, so that no task replaces a file that a reused task returns too.
+    for arrival in &arrivals {
+        arrival.note_outputs();
+    }
+    for arrival in &arrivals {
+        arrival.delete(true, &mut all)?;
+    }
+    // `parallel` has a bar of its own for its many small tasks.
+    let bar = &returning_bar(lists.iter().map(bytes_in).sum(), if job.number.is_some() { PIECE_BYTES } else { 0 });
+    let copier = Copier { client, staging, losses: Some(losses), bar };
+    let writing = stream::iter(&mut arrivals).map(|arrival| arrival.write(copier)).buffer_unordered(MAX_PARALLEL_READS);
+    for arrived in writing.try_collect::<Vec<_>>().await? {
+        all.merge(arrived);
+    }
+    // After `mv`, the old file is the only local copy as long as the new one is not in its place.
+    let may_delete = all.has_all(losses) && !all.has_conflicts();
+    for arrival in &arrivals {
+        if may_delete {
+            arrival.delete(false, &mut all)?;
+        }
+        arrival.hide_from_make();
+    }
+    Ok(all)
+}
+
+fn bytes_in(list: &FileList<'_>) -> u64 {
+    list.tree.files.values().map(|file| file.size).sum()
 }
 
 /// Drops the changes in the directories of version control and in the trash. Some file systems ignore the case of names.
 ///
 /// Returns those of the directories in which the job has written more than the index, which even `git status` renews.
-fn remove_reserved(FileList { contents, originals, .. }: &mut FileList) -> BTreeSet<String> {
+fn remove_reserved(FileList { tree, originals, .. }: &mut FileList<'_>) -> BTreeSet<String> {
     let is_reserved = |part: &&Path| {
         let name = part.file_name().unwrap_or_default();
         VERSION_CONTROL.iter().chain(&[TRASH]).any(|reserved| name.eq_ignore_ascii_case(reserved))
     };
     let directory_of = |path: &str| Some(Path::new(path).ancestors().find(is_reserved)?.to_string_lossy().into_owned());
-    let reserved: BTreeSet<String> = contents.tree.paths().filter_map(directory_of).collect();
-    let written = contents.tree.files.keys().filter(|path| !path.ends_with("/index"));
+    let reserved: BTreeSet<String> = tree.paths().filter_map(directory_of).collect();
+    let written = tree.files.keys().filter(|path| !path.ends_with("/index"));
     let written: BTreeSet<String> = written.filter_map(|path| directory_of(path)).collect();
-    contents.tree.remove_all(&reserved);
+    tree.remove_all(&reserved);
     let is_free = |path: &String| !Path::new(path).ancestors().any(|part| is_reserved(&part));
     originals.files.retain(|path, _| is_free(path));
     originals.links.retain(|path, _| is_free(path));
@@ -247,28 +170,17 @@ fn remove_reserved(FileList { contents, originals, .. }: &mut FileList) -> BTree
 
 impl Fetch<'_> {
     /// Returns false if the user has expected files, and there are none.
-    pub(super) async fn copy_changes(
-        self,
-        job: &JobView,
-        sources: &[Source],
-        mut lists: Vec<FileList>,
-    ) -> Result<bool, Failure> {
-        let Self { session, client, args, staging, losses, .. } = self;
+    pub(super) async fn copy_changes(self, job: &JobView, mut lists: Vec<FileList<'_>>) -> Result<bool, Failure> {
+        let Self { client, args, staging, losses, .. } = self;
         let takes_all = args.paths.is_empty() && args.version == Version::default();
-        let local = SyncedDir { takes_all, ..SyncedDir::at(&args.to) };
-        let is_sender = local.sent_at(&job.spec).is_some();
-        let is_unchanged = lists.iter().all(|list| list.contents.tree.entries() == 0)
-            && !sources.iter().any(|source| source.is_removed);
+        let root = Root { takes_all, ..Root::new(&args.to, Policy::ThreeWay) };
+        let is_unchanged = lists.iter().all(|list| list.tree.entries() == 0 && !list.source.is_removed);
         let has_deleted = lists.iter().any(|list| list.deleted_files().next().is_some());
-        if !is_sender || !args.paths.is_empty() {
-            let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();
-            select(&args.paths, &mut trees)?;
-            lists.iter_mut().zip(trees).for_each(|(list, tree)| list.contents.tree = tree);
+        if root.sent_at(project_of(&job.spec)).is_none() || !args.paths.is_empty() {
+            select(&args.paths, &mut lists)?;
         }
-        let has_files = lists.iter().any(|list| list.contents.tree.entries() > 0);
-        let arrived = local.write(client, job, sources, lists, staging, losses).await?;
-        arrived.paths.iter().try_for_each(|path| print_path(session, &args.to.join(path)))?;
-        self.arrived.borrow_mut().merge(arrived);
+        let has_files = lists.iter().any(|list| list.tree.entries() > 0);
+        self.report(write_changes(&root, client, job, lists, staging, losses).await?, &args.to)?;
         if is_unchanged && args.paths.is_empty() && job.state == JobState::Succeeded {
             if !has_deleted {
                 note(&format!("{} has changed no file", job.short_id()));
@@ -370,7 +282,7 @@ async fn copy_all(client: &Client, ids: &[ObjectId], ended: Option<&JobView>) ->
     }
     // Under make, this line would follow each command.
     if std::env::var_os("MAKELEVEL").is_none()
-        && let Some(paths) = listed(all.paths.iter().cloned(), all.paths.len())
+        && let Some(paths) = listed_set(&all.paths)
     {
         note(&format!("returned {paths}"));
     }

@@ -4,7 +4,6 @@
 //! not sent. A recipe may be `-rm lib.a lib.so`, and then `ar cq lib.a *.o` in a line of its own. If the second line got the
 //! old archive, it would append to it, and the program would be linked with stale code.
 
-use std::path::Path;
 use std::sync::LazyLock;
 
 use flockwork_io::file_version::FileVersion;
@@ -35,7 +34,7 @@ impl<'a> Deletions<'a> {
         !self.ledger.has(&Fact::MakeHasDeleted(self.make))
     }
 
-    /// `name` is a path below the current directory. It counts as deleted until it changes here.
+    /// `name` is a path below the directory of the ledger. It counts as deleted until it changes here.
     pub(crate) fn add(self, name: &str) {
         self.ledger.add(self.fact(name).into_iter().chain([Fact::MakeHasDeleted(self.make)]));
     }
@@ -45,7 +44,7 @@ impl<'a> Deletions<'a> {
     }
 
     fn fact<'b>(&'b self, path: &'b str) -> Option<Fact<'b>> {
-        let found = Path::new(path).symlink_metadata().ok()?;
+        let found = self.ledger.dir.join(path).symlink_metadata().ok()?;
         Some(Fact::Deleted { make: self.make, path, version: FileVersion::of(&found) })
     }
 }

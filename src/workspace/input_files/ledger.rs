@@ -92,8 +92,10 @@ impl Fact<'_> {
     }
 }
 
-#[derive(Debug)]
+/// The default is a ledger that no later command reads.
+#[derive(Debug, Default)]
 pub(crate) struct Ledger {
+    pub(super) dir: PathBuf,
     file: Option<PathBuf>,
     known: Mutex<HashMap<u128, SystemTime>>,
 }
@@ -111,7 +113,7 @@ impl Ledger {
         }
         let numbers = records.iter().map(|record| record.map(u128::from_le_bytes));
         let known = numbers.map(|[hash, nanos]| (hash, UNIX_EPOCH + Duration::from_nanos(nanos as u64))).collect();
-        Self { file, known: Mutex::new(known) }
+        Self { dir: dir.to_owned(), file, known: Mutex::new(known) }
     }
 
     /// Excludes the other commands in this directory. Returns `None` without a state directory that has locks.

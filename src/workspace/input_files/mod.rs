@@ -57,7 +57,7 @@ use scan::{Listing, too_large};
 pub use task_inputs::{SharedInputs, TaskInputs};
 pub use turn::{Turn, Turns};
 pub(crate) use upload::{file_of, reference_of};
-pub use written::{Written, WrittenInParts, notes_file, redirected_to};
+pub use written::{Written, notes_file, redirected_to};
 
 /// A value of `--in` or `--data`: `PATH`, or `NAME=PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

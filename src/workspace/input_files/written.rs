@@ -122,57 +122,49 @@ pub fn redirected_to(descriptor: u8) -> Option<PathBuf> {
 /// Files that a command is about to write. When this value is dropped, the projects that contain them get a note.
 #[derive(Debug, Default)]
 #[must_use = "the files are noted when this value is dropped"]
-pub struct Written(Vec<(Notes, Vec<String>)>);
+pub struct Written(
+    /// By each directory above the files. `None` if it is no project.
+    BTreeMap<PathBuf, Option<WrittenInProject>>,
+);
+
+#[derive(Debug)]
+struct WrittenInProject {
+    notes: Notes,
+    /// The files of earlier commands.
+    earlier: BTreeMap<String, Stamp>,
+    names: Vec<String>,
+}
+
+impl WrittenInProject {
+    fn at(dir: &Path) -> Option<Self> {
+        let notes = Notes::of(dir).filter(|notes| notes.stem.with_extension("sent").exists())?;
+        Some(Self { earlier: notes.written(), notes, names: Vec::new() })
+    }
+}
 
 impl Written {
-    /// Call this before the files are written.
-    pub(crate) fn to_paths(paths: impl IntoIterator<Item = PathBuf>) -> Self {
-        let mut parts = WrittenInParts::default();
-        parts.add(paths);
-        parts.written
-    }
-
     /// The file to which the shell has redirected standard output, if there is one.
     pub fn to_stdout() -> Self {
-        Self::in_projects(redirected_to(1))
+        let mut written = Self::default();
+        written.add_paths(redirected_to(1), true);
+        written
     }
 
-    fn in_projects(paths: impl IntoIterator<Item = PathBuf>) -> Self {
-        let mut dirs: BTreeMap<PathBuf, Option<(Notes, Vec<String>)>> = BTreeMap::new();
-        for path in paths.into_iter().filter_map(|path| real_path(&path)) {
-            for dir in path.ancestors().skip(1) {
-                let project = dirs.entry(dir.to_owned()).or_insert_with(|| {
-                    let notes = Notes::of(dir).filter(|notes| notes.stem.with_extension("sent").exists());
-                    notes.map(|notes| (notes, Vec::new()))
-                });
-                if let Some((_, names)) = project {
-                    names.extend(path.strip_prefix(dir).ok().and_then(Path::to_str).map(str::to_owned));
-                }
-            }
-        }
-        Self(dirs.into_values().flatten().collect())
-    }
-}
-
-/// A [`Written`] to which a command adds paths many times. It reads and writes the notes of each project once.
-#[derive(Debug, Default)]
-pub struct WrittenInParts {
-    written: Written,
-    /// By the root of each project: its position in `written`, and the files of earlier commands.
-    projects: BTreeMap<PathBuf, (usize, BTreeMap<String, Stamp>)>,
-}
-
-impl WrittenInParts {
     /// Call this before the files are written.
     pub fn add(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
-        let found = std::mem::take(&mut Written::in_projects(paths).0);
-        for (notes, mut names) in found {
-            let next = self.written.0.len();
-            let (at, earlier) = self.projects.entry(notes.root.clone()).or_insert_with(|| (next, notes.written()));
-            names.retain(|name| earlier.contains_key(name) || stamp_of(&notes.root.join(name)).is_none());
-            match self.written.0.get_mut(*at) {
-                Some((_, all)) => all.extend(names),
-                None => self.written.0.push((notes, names)),
+        self.add_paths(paths, false);
+    }
+
+    /// With `are_emptied`, the files that exist have nothing of the user any more.
+    fn add_paths(&mut self, paths: impl IntoIterator<Item = PathBuf>, are_emptied: bool) {
+        for path in paths.into_iter().filter_map(|path| real_path(&path)) {
+            for dir in path.ancestors().skip(1) {
+                if let Some(project) = self.0.entry(dir.to_owned()).or_insert_with(|| WrittenInProject::at(dir))
+                    && let Some(name) = path.strip_prefix(dir).ok().and_then(Path::to_str)
+                    && (are_emptied || project.earlier.contains_key(name) || stamp_of(&path).is_none())
+                {
+                    project.names.push(name.to_owned());
+                }
             }
         }
     }
@@ -180,9 +172,9 @@ impl WrittenInParts {
 
 impl Drop for Written {
     fn drop(&mut self) {
-        for (notes, names) in &self.0 {
+        for project in self.0.values().flatten() {
             // The next submit names the files that it sends.
-            let _ = notes.add_written(names);
+            let _ = project.notes.add_written(&project.names);
         }
     }
 }

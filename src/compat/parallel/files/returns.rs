@@ -18,7 +18,7 @@ use flockwork_model::notes::NoteKind;
 use flockwork_views::JobView;
 use flockwork_workspace::fetch::named::{Copied, copy_named};
 use flockwork_workspace::fetch::sync::SyncedDir;
-use flockwork_workspace::input_files::WrittenInParts;
+use flockwork_workspace::input_files::Written;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -39,7 +39,7 @@ pub(in crate::parallel) const SMALL_BYTES: u64 = 256 << 10;
 struct Shared {
     free_weight: Semaphore,
     journal: Rc<Journal>,
-    written: RefCell<WrittenInParts>,
+    written: RefCell<Written>,
     synced_dir: LazyCell<SyncedDir>,
     cleans_up: bool,
     has_failure: Cell<bool>,
