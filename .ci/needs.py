@@ -109,7 +109,7 @@ LONG_NEEDS = {
     "stories simulate sabotage days": "src/model/ src/protocol/ tests/simulation/ .cargo/",
     # Messages and stored data.
     "history versions": "src/model/ src/protocol/ src/io/net/ src/io/store src/api/ src/client/"
-    " tests/releases/ tests/cluster/compat/upgrades Cargo.lock",
+    " src/workspace/input_files/ledger tests/releases/ tests/cluster/compat/upgrades Cargo.lock",
     "fuzz": "src/model/ src/io/net/ src/api/ tests/stress/fuzz/",
     "chaos": "src/model/ src/protocol/ src/io/ src/node/ src/client/ src/workspace/fetch/ tests/stress/chaos/",
     # Their tests use all layers.

@@ -7,5 +7,6 @@ mod parallel;
 mod recipes;
 pub mod slurm;
 mod slurm_resources;
+mod synced_directories;
 mod too_old;
 pub mod upgrades;
