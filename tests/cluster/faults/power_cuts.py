@@ -180,6 +180,10 @@ def run_locally(seed, changes, cut):
     assert os.waitpid(child, 0)[1] == 0, "the local run has failed"
 
 
+def journals():
+    return sorted(map(str, Path().glob("db-*")))
+
+
 def differences(found, local):
     names = sorted(name for name in found.keys() | local.keys() if found.get(name) != local.get(name))
     return [f"{name}: {found.get(name)}, but locally {local.get(name)}" for name in names]
@@ -193,21 +197,28 @@ def check(seed, scratch):
         else:
             starts.append(json.loads(line))
             changes.append(0)
-    journals = sorted(map(str, Path().glob("db-*")))
+    returned_journals = journals()
     returned = contents()
 
     os.chdir(shutil.copytree("../sent", scratch / "sent"))
     assert not (wrong := differences(starts[0], contents())), f"at the first start: {wrong}"
+    fitting = [Path.cwd()]
     for number, found in enumerate(starts[1:], 1):
-        earlier = Path.cwd()
+        earlier, fitting = fitting[0], []
         for cut in ("before", "after"):
             os.chdir(shutil.copytree(earlier, scratch / f"{number}-{cut}", symlinks=True))
             run_locally(seed, changes[number - 1], cut)
             if not (wrong := differences(found, contents())):
-                break
-        assert not wrong, f"no power cut leaves the directory of restart {number}: {wrong}"
-    run_locally(seed, changes[-1], "never")
-    assert journals == sorted(map(str, Path().glob("db-*"))), f"these journals have returned: {journals}"
+                fitting.append(Path.cwd())
+        assert fitting, f"no power cut leaves the directory of restart {number}: {wrong}"
+    # Both cuts at the first write of a transaction leave the same rows, but only the later one makes SQLite roll back
+    # and delete its journal. That shows at the end if the last attempt had no step left to do.
+    for directory in fitting:
+        os.chdir(directory)
+        run_locally(seed, changes[-1], "never")
+        if journals() == returned_journals:
+            break
+    assert journals() == returned_journals, f"these journals have returned: {returned_journals}"
     assert not (wrong := differences(returned, contents())), f"at the end: {wrong}"
     print(len(starts))
 
