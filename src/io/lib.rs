@@ -18,6 +18,6 @@ pub use self::net::http_connection;
 pub use self::net::{blob_parts, calls, compression, datagram, gossip, names, reserved_ports, transport, tunnel};
 pub use self::os::{binary, databases, gpu_load, gpu_state, handover, job_processes, paging, procfs, routes};
 pub use self::os::{clock, descriptor_table, directory_id, file_version, gpus, machine, priority, process_handle};
-pub use self::os::{inherited, journal, locked_file, open_files, private, removal, socket_user, written};
+pub use self::os::{index, inherited, journal, locked_file, open_files, private, removal, socket_user, written};
 pub use self::security::tls::FIRST_TLS_BYTE;
 pub use self::security::{credentials, https, keys};

@@ -8,6 +8,8 @@
 //! - In a tmpfs, a write through a memory map changes no time. See [`is_in_memory`].
 //! - On a disk, only the first such write to a page does, until the page is written back. See [`has_writer`].
 //!
+//! To compare two states of a file, use [`Entry`](crate::index::Entry).
+//!
 //! Both types are stored in work directories, and pass from one release of a node to the next.
 
 use std::fs::Metadata;
@@ -29,12 +31,17 @@ const EXFAT_TICK_NANOS: i64 = 10_000_000;
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 /// The inode, size and mtime of a file. A new owner or hard link leaves them as they are, but so can `cp -p`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Stamp(u64, u64, i64, i64);
 
 impl Stamp {
     pub fn of(file: &Metadata) -> Self {
         Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
+    }
+
+    /// Stands for a file of which only the inode is known.
+    pub fn of_inode(inode: u64) -> Self {
+        Self(inode, 0, 0, 0)
     }
 
     /// The stamp after the mtime was set to this time since 1970.
@@ -50,10 +57,15 @@ impl Stamp {
     pub fn size(&self) -> u64 {
         self.1
     }
+
+    /// The mtime, in nanoseconds since 1970.
+    pub fn modified(&self) -> i64 {
+        self.2.saturating_mul(NANOS_PER_SECOND).saturating_add(self.3)
+    }
 }
 
 /// A [`Stamp`] with the ctime, which no process can set back. Compare only versions of the same path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileVersion(Stamp, i64, i64);
 
 impl FileVersion {
@@ -79,6 +91,11 @@ impl FileVersion {
 
     pub fn stamp(self) -> Stamp {
         self.0
+    }
+
+    /// The ctime, in nanoseconds since 1970.
+    pub fn changed(self) -> i64 {
+        self.1.saturating_mul(NANOS_PER_SECOND).saturating_add(self.2)
     }
 
     /// The input for a hash over versions.

@@ -10,6 +10,7 @@ pub mod gpu_load;
 pub mod gpu_state;
 pub mod gpus;
 pub mod handover;
+pub mod index;
 pub mod inherited;
 pub mod job_processes;
 pub mod journal;
