@@ -26,6 +26,7 @@ use super::config::ExecutorConfig;
 use super::drivers::docker::Docker;
 use super::drivers::workers::Workers;
 use super::files::FileStore;
+use super::files::keep::When;
 use super::files::live::CheckpointHook;
 use super::files::pools::WorkDirPools;
 use super::handover::Gate;
@@ -331,12 +332,14 @@ impl Core {
         let pod = Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank);
         pod.session.log.get_or_init(|| Arc::clone(&pod.log));
         pod.session.saves.events.get_or_init(|| self.registry.events());
-        if spec.checkpoint.is_some() {
-            pod.session.has_checkpoint_path.get_or_init(|| ());
-        } else if spec.keeps_files() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
-            let (hook, checkpoints) = CheckpointHook::new(self.registry.events());
-            pod.session.checkpoint_hook.get_or_init(|| hook);
-            *pod.checkpoints.lock() = Some(checkpoints);
+        match pod.keep().when {
+            When::PathRests(_) => _ = pod.session.has_checkpoint_path.set(()),
+            When::Told if start.rank.as_ref().is_none_or(|rank| rank.number == 0) => {
+                let (hook, checkpoints) = CheckpointHook::new(self.registry.events());
+                pod.session.checkpoint_hook.get_or_init(|| hook);
+                *pod.checkpoints.lock() = Some(checkpoints);
+            }
+            When::Told | When::Never => {}
         }
         pod
     }

@@ -13,8 +13,10 @@ use super::caches::files::CachedFile;
 use super::caches::people::CacheDir;
 use super::cgroups::node_cgroup::Tick;
 use super::drivers::workers::WorkerLink;
+use super::files::keep::Keep;
 use super::files::live::Checkpoints;
-use super::files::outputs::PodOutputs;
+use super::files::outputs::MatchingInputs;
+use super::files::saving::PodOutputs;
 use super::files::work_dirs::WorkDir;
 use super::handover::Supervised;
 use super::launch::pod_access::ApiToken;
@@ -64,6 +66,7 @@ pub(super) struct Pod {
     pub(super) activity: Activity,
     pub(super) entrance: Entrance,
     pub(super) rank: Option<Box<PodRank>>,
+    pub(super) matching_inputs: OnceLock<MatchingInputs>,
     pub(super) outputs: PodOutputs,
     pub(super) checkpoint_path: CheckpointPath,
     /// How long the pod has fetched inputs. A pod that no idle worker accepts fetches twice.
@@ -133,6 +136,7 @@ impl Pod {
             activity: Activity::new(start),
             entrance: Entrance::new(Arc::clone(&start.submission)),
             rank,
+            matching_inputs: OnceLock::new(),
             outputs: PodOutputs::default(),
             checkpoint_path: CheckpointPath::default(),
             fetching_ms: Mutex::default(),
@@ -147,6 +151,10 @@ impl Pod {
 
     pub(super) fn spec(&self) -> &Spec {
         self.entrance.spec()
+    }
+
+    pub(super) fn keep(&self) -> Keep<'_> {
+        Keep::of(self.spec())
     }
 
     /// The log to which the pod's own processes write.

@@ -5,7 +5,7 @@
 pub(super) mod files;
 pub(super) mod people;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use self::files::FileCache;
 use self::people::CacheDirs;
 use super::config::ExecutorConfig;
 use super::files::left_files::LeftDirs;
-use super::files::work_dirs::all_pools;
+use super::files::work_dirs::{all_pools, entries_of};
 use super::layout::Layout;
 use super::reaping::pod_marker::NodeRunMarker;
 use flockwork_io::log::{debug, warn};
@@ -85,11 +85,6 @@ impl crate::Executor {
     pub fn cached_bytes(&self) -> u64 {
         self.core.caches.files.used_bytes()
     }
-}
-
-/// The paths of the entries of a directory. Empty if it cannot be read.
-fn entries_of(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// Removes a directory of a cache. After a failure, the next start of the node tries again.

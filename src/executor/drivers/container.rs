@@ -52,6 +52,7 @@ use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::cgroups::pod_cgroups;
 use crate::context::Core;
 use crate::files;
+use crate::files::keep::{Keep, What, When};
 use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDir;
 use crate::launch::account::Identity;
@@ -578,7 +579,9 @@ fn prepare_directories(
     let account = if isolation >= Isolation::Apart { account_of(core, pod, spec, &work_dir) } else { Ok(None) };
     let checkpoint_file = work_dir.checkpoint_file();
     // A result in `..` would otherwise go with the container.
-    let above = (spec.sync || spec.has_input_files() && !spec.keeps_files()).then(|| work_dir.above_container());
+    let what = pod.keep().what;
+    let above = (what == What::Changes || what == What::ChangesOnNode && spec.has_input_files())
+        .then(|| work_dir.above_container());
     // `cwd` is set only here.
     let _ = pod.facts.cwd.set(work_dir.own());
     pod.keep_work_dir(work_dir);
@@ -668,7 +671,7 @@ fn container_request<'a>(
     let env = env.chain(gpus.defaults).chain(of_rank).map(text);
     let env = env.chain(spec.variables().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
-    let has_files = spec.has_input_files() || spec.keeps_files() || spec.checkpoint.is_some();
+    let has_files = spec.has_input_files() || Keep::of(spec).when != When::Never;
     let has_input = spec.terminal || spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
     let is_root = spec.user.as_ref().is_some_and(|user| matches!(user.split(':').next(), Some("root" | "0")));
     let is_apart = isolation >= Isolation::Apart;

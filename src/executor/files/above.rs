@@ -8,13 +8,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio_util::sync::CancellationToken;
-
-use super::access::View;
-use super::search::find_all;
+use super::access::JobDir;
 use super::work_dirs::{WorkDir, entries_of};
 use crate::pod::Pod;
 use flockwork_model::notes::{Note, NoteKind};
+use flockwork_model::stored::MAX_TREE_FILES;
 use flockwork_model::stored::local_names::is_local_directory;
 
 /// Moves the files of an ended pod, and returns a note if there are any. `name` is the short id of its job or array.
@@ -61,15 +59,12 @@ fn files_in(dir: &Path, entries: &[PathBuf]) -> Vec<String> {
     if entries.is_empty() {
         return Vec::new();
     }
-    let mut enters = |path: &Path| {
+    let enters = |path: &Path| {
         let path = dir.join(path);
         entries.iter().any(|entry| path.starts_with(entry)) && !is_local_directory(&path, Path::exists)
     };
-    match find_all(dir, &View::OfNode, &mut enters, &CancellationToken::new()) {
-        Ok(mut found) if found.bad_name.is_none() => {
-            found.directories.clear();
-            found.paths().cloned().collect()
-        }
+    match JobDir::of_node(dir.to_owned()).find_all(MAX_TREE_FILES, enters) {
+        Ok(found) if found.bad_name.is_none() => found.index.leaves().cloned().collect(),
         // The search for the job's own files then meets the same trouble, and reports it.
         Ok(_) | Err(_) => entries.iter().filter_map(|entry| Some(entry.file_name()?.display().to_string())).collect(),
     }

@@ -12,11 +12,12 @@ use rustix::fs::{AtFlags, linkat};
 use rustix::io::Errno;
 
 use super::inputs::create_directories;
-use super::kept_trees::{Entries, Entry, TreeReuse};
-use super::linked_trees::LinkedTree;
+use super::kept_trees::{TreeReuse, hard_link};
+use super::linked_trees::{DirectoryVersions, LinkedTree};
 use super::{JobInputs, cannot_write};
 use crate::sandbox::data_mounts::DataMounts;
-use flockwork_model::file::{Attributes, FileRef, Tree};
+use flockwork_io::index::Index;
+use flockwork_model::file::{Attributes, DIRECTORY_MODE, FileRef, Tree};
 use flockwork_model::request::RequestError;
 
 /// Writes a stored directory to a path, with the given inputs.
@@ -46,7 +47,7 @@ impl JobInputs {
         let (source, target) = (Arc::clone(&tree), path.to_owned());
         let (reuse, name) = (self.tree.clone(), name.to_owned());
         let place = move || {
-            let mut linker = Linker { reuse: reuse.as_deref(), entries: Entries::new(), has_copies: false };
+            let mut linker = Linker { reuse: reuse.as_deref(), index: Index::default(), has_copies: false };
             let is_mounted = is_mountable && (is_container || DataMounts::can_mount_from_cache());
             let intact = (!is_mounted && source.check_unless_recent()).then_some(source.path());
             if linker.reuse.map_or(Ok(false), |reuse| reuse.reuse_linked(&name, intact))? {
@@ -58,8 +59,13 @@ impl JobInputs {
             };
             if let Some(mut shared) = linker.reuse.map(|reuse| reuse.shared.lock()) {
                 match intact.filter(|_| is_mountable && !linker.has_copies) {
-                    Some(source) => _ = shared.linked.insert(name, LinkedTree::new(source.to_owned(), linker.entries)),
-                    None => shared.entries.extend(linker.entries),
+                    Some(source) => {
+                        let versions = DirectoryVersions::default();
+                        shared
+                            .linked
+                            .insert(name, LinkedTree { source: source.to_owned(), index: linker.index, versions });
+                    }
+                    None => shared.index.append(linker.index),
                 }
             }
             Ok(placed)
@@ -91,20 +97,29 @@ enum Placed {
 struct Linker<'a> {
     reuse: Option<&'a TreeReuse>,
     /// The entries that the directory has now. Empty unless it can pass to a later job.
-    entries: Entries,
+    index: Index,
     has_copies: bool,
 }
 
 impl Linker<'_> {
-    /// Notes an entry, and returns whether an earlier job has left it at `path`.
-    fn is_in_place(&mut self, path: &Path, entry: Entry) -> io::Result<bool> {
+    /// Notes a hard link, and returns whether an earlier job has left it at `path`.
+    fn is_in_place(&mut self, path: &Path, inode: u64) -> io::Result<bool> {
         let Some(reuse) = self.reuse else { return Ok(false) };
-        self.entries.extend(reuse.name_of(path).map(|name| (name.to_owned(), entry)));
-        Ok(reuse.claim(path, |spare| spare == entry)?.is_some())
+        let link = hard_link(inode);
+        self.index.files.extend(reuse.name_of(path).map(|name| (name.to_owned(), link)));
+        Ok(reuse.claim(path, |spare| *spare == link)?.is_some())
     }
 
     fn directory(&mut self, path: &Path) -> io::Result<()> {
-        if self.is_in_place(path, Entry::Directory)? { Ok(()) } else { create_directories(path) }
+        if let Some(reuse) = self.reuse
+            && let Some(name) = reuse.name_of(path)
+        {
+            self.index.directories.insert(name.to_owned(), DIRECTORY_MODE);
+            if reuse.claim_directory(name)? {
+                return Ok(());
+            }
+        }
+        create_directories(path)
     }
 
     /// Links the regular files below `from`, or copies them on another file system. Returns the symbolic links.
@@ -123,7 +138,7 @@ impl Linker<'_> {
                 } else if kind.is_symlink() {
                     let destination = fs::read_link(entry.path())?;
                     links.insert(below.join(name).display().to_string(), destination.display().to_string());
-                } else if !self.is_in_place(&target.join(&name), Entry::Link { inode: entry.ino() })? {
+                } else if !self.is_in_place(&target.join(&name), entry.ino())? {
                     match linkat(&open_source, &name, &open_target, &name, AtFlags::empty()) {
                         Err(error) if error != Errno::EXIST => {
                             fs::copy(entry.path(), target.join(name))?;

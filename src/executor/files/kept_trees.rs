@@ -4,12 +4,12 @@
 //!
 //! 1. A [`Listing`] notes the inputs before the first job starts.
 //! 2. [`Listing::tidy`] removes all that differs from it, including caches such as `__pycache__`, and all symbolic links.
-//!    It need not enter an unchanged [`LinkedTree`].
+//!    It need not enter an unchanged [`LinkedTree`](super::linked_trees::LinkedTree).
 //! 3. The inputs of the next job are written as usual, except that [`TreeReuse`] leaves equal files in place. These get the
 //!    times of new ones, because a build tool may compare them with its results in the cache directory.
 //! 4. [`TreeReuse::remove_spare`] removes the files that the next job does not have.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirEntryExt, MetadataExt, PermissionsExt};
@@ -19,59 +19,53 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, IFlags, Timespec, Timestamps, UTIME_NOW};
 
-use super::linked_trees::{LinkedTree, LinkedTrees};
+use super::has_user_of_node;
+use super::linked_trees::LinkedTrees;
 use super::placing::InputFile;
 use crate::reaping::directory_users::may_be_in_use;
-use flockwork_io::file_version::{FileVersion, Stamp};
+use flockwork_io::file_version::{FileVersion, STAMP_TICK, Stamp};
+use flockwork_io::index::{Change, Entry, Index};
 use flockwork_io::procfs::{self, ListedProcess};
 use flockwork_io::removal;
 use flockwork_model::file::DIRECTORY_MODE;
-use flockwork_model::id::ObjectId;
 use flockwork_model::spec::{Driver, Spec};
 
 /// A tree with fewer files is written in a few milliseconds.
 pub(super) const MIN_FILES: usize = 256;
 
-/// The entries of a tree, by their paths in it.
-pub(crate) type Entries = HashMap<String, Entry>;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Entry {
-    Directory,
-    Copy {
-        version: FileVersion,
-        mode: u32,
-        content: ObjectId,
-    },
-    /// A hard link to shared data. The cache checks its content.
-    Link {
-        inode: u64,
-    },
-}
-
 /// The inputs that the directory of a job has.
 #[derive(Debug, Default)]
 pub(crate) struct Inventory {
-    /// All but those of `linked`.
-    pub(crate) entries: Entries,
+    /// All but those of `linked`, and no symbolic links. A file without a content is a [`hard_link`].
+    pub(crate) index: Index,
     pub(crate) linked: LinkedTrees,
 }
 
 impl Inventory {
     pub(crate) fn entry_count(&self) -> usize {
-        self.entries.len() + self.linked.values().map(LinkedTree::entry_count).sum::<usize>()
+        self.index.entry_count() + self.linked.values().map(|tree| tree.index.entry_count()).sum::<usize>()
+    }
+
+    /// Adds the directories of a snapshot, and the files whose contents are known and whose versions show each change.
+    pub(super) fn add_copies(&mut self, mut inputs: Index) {
+        let after_tick = SystemTime::now() + STAMP_TICK;
+        inputs.links.clear();
+        inputs.files.retain(|_, Entry { version, content, .. }| {
+            content.is_some() && version.has_fine_times() && version.is_settled_at(after_tick)
+        });
+        self.index.append(inputs);
     }
 }
 
-/// The copies that a job has got from an earlier one, each with its new stamp, its mode and its content.
-pub(super) type ReusedCopies = HashMap<String, (Stamp, u32, ObjectId)>;
+/// The entry for a hard link to shared data. The inode is enough, because the cache checks the content.
+pub(super) fn hard_link(inode: u64) -> Entry {
+    Entry { version: FileVersion::as_of(Stamp::of_inode(inode), 0), ..Entry::default() }
+}
 
 /// Whether the directory of this job can come from an earlier one, and go to a later one.
 pub(super) fn is_possible_for(spec: &Spec) -> bool {
-    // A new owner changes the version of each file.
-    let has_user_of_node = spec.user.is_none() || !rustix::process::geteuid().is_root();
-    // The removal of the jobs of `files_from` would not reach the tree.
-    has_user_of_node && spec.driver == Driver::Process && spec.files_from.is_empty() && !spec.files_in.is_empty()
+    // A new owner changes the version of each file. The removal of the jobs of `files_from` would not reach the tree.
+    has_user_of_node(spec) && spec.driver == Driver::Process && spec.files_from.is_empty() && !spec.files_in.is_empty()
 }
 
 /// The inputs in the directory of a job.
@@ -138,8 +132,7 @@ impl Listing {
             return Err(io::Error::other("its top directory was changed"));
         }
         let usual_mode = DIRECTORY_MODE | (self.top.1 & libc::S_ISGID);
-        let Inventory { entries: mut listed, mut linked } = std::mem::take(&mut self.inventory);
-        self.inventory.entries.reserve(listed.len());
+        let Inventory { index: mut listed, mut linked } = std::mem::take(&mut self.inventory);
         let open_top = File::open(top)?;
         let mut unread = vec![String::new()];
         while let Some(below) = unread.pop() {
@@ -153,27 +146,27 @@ impl Listing {
                         self.inventory.linked.insert(path, tree);
                         continue;
                     }
-                    Some(tree) => listed.extend(tree.entries),
+                    Some(tree) => listed.append(tree.index),
                     None => {}
                 }
-                let entry = listed.remove(&path);
-                let is_intact = match entry {
-                    Some(Entry::Directory) => kind.is_dir() && self.reset_directory(&found.path(), usual_mode)?,
-                    Some(Entry::Copy { version, .. }) => {
-                        FileVersion::of(&found.metadata()?).is_unchanged_since(version)
+                if kind.is_dir() {
+                    if listed.directories.contains_key(&path) && self.reset_directory(&found.path(), usual_mode)? {
+                        unread.push(format!("{path}/"));
+                        self.inventory.index.directories.insert(path, usual_mode);
+                    } else {
+                        removal::remove(&found.path())?;
                     }
-                    Some(Entry::Link { inode }) => kind.is_file() && found.ino() == inode,
+                    continue;
+                }
+                let is_intact = match listed.files.get(&path) {
+                    Some(link) if link.content.is_none() => kind.is_file() && found.ino() == link.inode(),
+                    Some(copy) => Entry::of(&found.metadata()?).change_since(copy) == Change::None,
                     None => false,
                 };
-                match entry {
-                    Some(entry) if is_intact => {
-                        if kind.is_dir() {
-                            unread.push(format!("{path}/"));
-                        }
-                        self.inventory.entries.insert(path, entry);
-                    }
-                    _ if kind.is_dir() => removal::remove(&found.path())?,
-                    _ => fs::remove_file(found.path())?,
+                if is_intact {
+                    self.inventory.index.files.extend(listed.files.remove_entry(&path));
+                } else {
+                    fs::remove_file(found.path())?;
                 }
             }
         }
@@ -198,7 +191,8 @@ pub(super) struct TreeReuse {
     spare: Mutex<Inventory>,
     /// The entries of shared directories, which a snapshot does not list.
     pub(super) shared: Mutex<Inventory>,
-    pub(super) copies: Mutex<ReusedCopies>,
+    /// The copies that the job has got from the earlier one. Their ctimes are unknown.
+    pub(super) copies: Mutex<BTreeMap<String, Entry>>,
 }
 
 impl TreeReuse {
@@ -214,14 +208,21 @@ impl TreeReuse {
         Some(path.to_str()?.strip_prefix(self.own.to_str()?)?.trim_matches('/'))
     }
 
-    /// Returns the spare entry at `path` with its name if it `fits`, and removes a file that does not. Blocks.
-    pub(super) fn claim(&self, path: &Path, fits: impl FnOnce(Entry) -> bool) -> io::Result<Option<(String, Entry)>> {
-        match self.name_of(path).and_then(|name| self.spare.lock().entries.remove_entry(name)) {
-            Some((name, entry)) if fits(entry) => Ok(Some((name, entry))),
-            Some((_, Entry::Copy { .. } | Entry::Link { .. })) => fs::remove_file(path).map(|()| None),
-            // Another input may have written into the directory. So the write must fail, and the job begins with an empty tree.
-            Some((_, Entry::Directory)) | None => Ok(None),
+    /// Returns the spare file at `path` with its name if it `fits`, and removes it otherwise. Blocks.
+    ///
+    /// A directory at `path` stays, because another input may have written into it. So the write of a file fails there, and the
+    /// job begins with an empty tree.
+    pub(super) fn claim(&self, path: &Path, fits: impl FnOnce(&Entry) -> bool) -> io::Result<Option<(String, Entry)>> {
+        match self.name_of(path).and_then(|name| self.spare.lock().index.files.remove_entry(name)) {
+            Some((_, entry)) if !fits(&entry) => fs::remove_file(path).map(|()| None),
+            claimed => Ok(claimed),
         }
+    }
+
+    /// Returns whether `name` is a spare directory. Blocks.
+    pub(super) fn claim_directory(&self, name: &str) -> io::Result<bool> {
+        self.claim(&self.own.join(name), |_| false)?;
+        Ok(self.spare.lock().index.directories.remove(name).is_some())
     }
 
     /// Returns the files that must still be written. Blocks.
@@ -229,10 +230,10 @@ impl TreeReuse {
         let top = File::open(&self.own)?;
         let (mut missing, mut reused) = (Vec::new(), Vec::with_capacity(files.len()));
         for input in files {
-            let wanted = (input.file.id, input.file.size, input.mode | libc::S_IFREG);
-            let is_equal = |entry| matches!(entry, Entry::Copy { version, mode, content } if (content, version.stamp().size(), mode) == wanted);
-            let claimed = self.claim(&input.path, |entry| !is_data && is_equal(entry))?;
-            let Some((name, Entry::Copy { version, mode, content })) = claimed else {
+            let wanted = (Some(input.file.id), input.file.size, input.mode | libc::S_IFREG);
+            let claimed =
+                self.claim(&input.path, |spare| !is_data && (spare.content, spare.size(), spare.mode) == wanted)?;
+            let Some((name, mut entry)) = claimed else {
                 missing.push(input);
                 continue;
             };
@@ -243,14 +244,17 @@ impl TreeReuse {
                 last_modification: Timespec::try_from(modified).map_err(io::Error::other)?,
             };
             rustix::fs::utimensat(&top, &name, &times, AtFlags::SYMLINK_NOFOLLOW)?;
-            reused.push((name, (version.stamp().modified_at(modified), mode, content)));
+            entry.version = FileVersion::as_of(entry.stamp().modified_at(modified), 0);
+            reused.push((name, entry));
         }
         // A file system that rounds times does so for each file, so one look tells whether all stamps are true.
-        if let Some((name, (stamp, ..))) = reused.first()
-            && FileVersion::of_stat(&rustix::fs::statat(&top, name, AtFlags::empty())?).stamp() != *stamp
+        let look =
+            |name: &str| rustix::fs::statat(&top, name, AtFlags::empty()).map(|found| FileVersion::of_stat(&found));
+        if let Some((name, entry)) = reused.first()
+            && look(name)?.stamp() != entry.stamp()
         {
-            for (name, (stamp, ..)) in &mut reused {
-                *stamp = FileVersion::of_stat(&rustix::fs::statat(&top, &*name, AtFlags::empty())?).stamp();
+            for (name, entry) in &mut reused {
+                entry.version = look(name)?;
             }
         }
         self.copies.lock().extend(reused);
@@ -270,16 +274,16 @@ impl TreeReuse {
 
     /// Removes the files that no input has asked for, and the directories that are empty then. Blocks.
     pub(super) fn remove_spare(&self) -> io::Result<()> {
-        let Inventory { entries, linked } = std::mem::take(&mut *self.spare.lock());
+        let Inventory { index, linked } = std::mem::take(&mut *self.spare.lock());
         if !linked.is_empty() {
             return Err(io::Error::other("the links of an earlier job are in the way"));
         }
-        let mut spare = Vec::from_iter(entries);
+        for name in index.files.keys() {
+            fs::remove_file(self.own.join(name))?;
+        }
         // A directory follows its entries.
-        spare.sort_unstable_by(|(one, _), (other, _)| other.cmp(one));
-        for (name, entry) in spare {
-            let path = self.own.join(name);
-            let removed = if entry == Entry::Directory { fs::remove_dir(path) } else { fs::remove_file(path) };
+        for name in index.directories.keys().rev() {
+            let removed = fs::remove_dir(self.own.join(name));
             removed.or_else(|error| if error.kind() == ErrorKind::DirectoryNotEmpty { Ok(()) } else { Err(error) })?;
         }
         Ok(())

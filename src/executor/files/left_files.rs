@@ -16,9 +16,8 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
-use tokio_util::sync::CancellationToken;
 
-use super::access::{View, with_rights_of};
+use super::access::JobDir;
 use super::changes::Snapshot;
 use super::search::Outputs;
 use super::unstored::{self, KeptDirectory};
@@ -171,28 +170,27 @@ pub(crate) async fn keep_in(
 
 /// Removes the unchanged inputs, the environments and the caches. Returns the paths of the remaining files.
 async fn prune(pod: &Pod, work_dir: PathBuf) -> io::Result<Vec<String>> {
-    let Some((own, mut found)) = find_written(pod, work_dir).await? else { return Ok(Vec::new()) };
-    found.directories.clear();
-    let mut files: Vec<String> = found.paths().cloned().collect();
+    let Some(found) = find_written(pod, work_dir).await? else { return Ok(Vec::new()) };
+    let mut files: Vec<String> = found.index.leaves().cloned().collect();
     if let Some(reason) = found.bad_name {
         // The search does not return such a path, so everything must stay.
         files.push(reason);
     } else if !files.is_empty() {
-        let needed = files.iter().map(|path| own.join(path)).collect();
-        let remove = move || {
-            unstored::remove_all_but(&own, &needed);
+        let needed = files.iter().map(|path| found.dir.path.join(path)).collect();
+        let remove = move |own: &JobDir| {
+            unstored::remove_all_but(&own.path, &needed);
             Ok(())
         };
-        with_rights_of(pod.sandbox.rights(), remove).await?;
+        found.dir.run(remove).await?;
     }
     Ok(files)
 }
 
-/// Returns the job's own directory and the changes in it, unless the node has not listed the inputs before the start.
-pub(super) async fn find_written(pod: &Pod, work_dir: PathBuf) -> io::Result<Option<(PathBuf, Outputs)>> {
-    let Some(own) = pod.facts.cwd.get().cloned() else { return Ok(None) };
-    let view = View::with_work_dir(pod, work_dir.clone());
-    let mut snapshot = match spawn_blocking(move || Snapshot::read(&work_dir)).await? {
+/// Returns the changes in the job's own directory, unless the node has not listed the inputs before the start.
+pub(super) async fn find_written(pod: &Pod, work_dir: PathBuf) -> io::Result<Option<Outputs>> {
+    let Some(own) = pod.facts.cwd.get() else { return Ok(None) };
+    let own = JobDir::new(pod, &work_dir, own.clone());
+    let mut snapshot = match Snapshot::read(work_dir).await {
         Ok(snapshot) => snapshot,
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         Err(_) if pod.spec().has_input_files() => return Ok(None),
@@ -200,18 +198,18 @@ pub(super) async fn find_written(pod: &Pod, work_dir: PathBuf) -> io::Result<Opt
     };
     // A save must be quick, and a write to shared data fails its attempt anyway.
     let trusts_data = pod.has_intact_data.load(Ordering::Relaxed) || pod.spec().checkpoint.is_some();
+    if !trusts_data {
+        snapshot.linked.clear();
+    }
     // flockwork itself writes these: the script of a hook, and the state of a job from `sbatch`.
     let our_files: BTreeSet<String> = pod.spec().hook_scripts.keys().cloned().chain([".slurm".to_owned()]).collect();
-    let find = move || {
-        if trusts_data {
-            snapshot.skip_unchanged_links(&own);
-        }
-        let mut found = Outputs::default();
-        snapshot.find_changes(&own, &view, &mut found, &CancellationToken::new())?;
-        found.retain(|path| !is_within(path, &our_files));
-        Ok(Some((own, found)))
+    let find = move |own: &JobDir| {
+        let mut found = Outputs::new(own);
+        snapshot.find_changes(&mut found)?;
+        found.index.retain(|path| !is_within(path, &our_files));
+        Ok(Some(found))
     };
-    with_rights_of(pod.sandbox.rights(), find).await
+    own.run(find).await
 }
 
 /// Moves the job's own directory out of its work directory, which can then be removed as usual. Blocks.

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use rustix::fs::{AtFlags, statat};
 use serde::{Deserialize, Serialize};
 
-use super::kept_trees::{Entries, Entry};
 use flockwork_io::file_version::FileVersion;
+use flockwork_io::index::Index;
 
 /// The linked trees in the directory of a job, by their paths in it.
 pub(crate) type LinkedTrees = BTreeMap<String, LinkedTree>;
@@ -21,30 +21,8 @@ pub(crate) type LinkedTrees = BTreeMap<String, LinkedTree>;
 pub(crate) struct LinkedTree {
     /// The cached directory. The cache never uses a path twice.
     pub(super) source: PathBuf,
-    pub(super) entries: Entries,
-    directories: Vec<String>,
+    pub(crate) index: Index,
     pub(super) versions: DirectoryVersions,
-}
-
-impl LinkedTree {
-    pub(super) fn new(source: PathBuf, entries: Entries) -> Self {
-        let directories = entries.iter().filter(|(_, entry)| **entry == Entry::Directory).map(|(path, _)| path.clone());
-        Self { source, directories: directories.collect(), entries, versions: DirectoryVersions::default() }
-    }
-
-    /// Call this when all inputs are in `own`, and let the clock tick before the job starts. Blocks.
-    pub(super) fn note_versions(&mut self, own: impl AsFd) {
-        let with_version = |path: &String| Some((path.clone(), version_of(&own, path)?));
-        self.versions = DirectoryVersions(self.directories.iter().map(with_version).collect());
-    }
-
-    pub(crate) fn entry_count(&self) -> usize {
-        self.entries.len()
-    }
-
-    pub(crate) fn directory_count(&self) -> usize {
-        self.directories.len()
-    }
 }
 
 /// The versions of all directories of a linked tree. `None` if they would not show each change.
@@ -52,6 +30,11 @@ impl LinkedTree {
 pub(super) struct DirectoryVersions(Option<Vec<(String, FileVersion)>>);
 
 impl DirectoryVersions {
+    /// Call this when all inputs are in `own`, and let the clock tick before the job starts. Blocks.
+    pub(super) fn of(index: &Index, own: impl AsFd) -> Self {
+        Self(index.directories.keys().map(|path| Some((path.clone(), version_of(&own, path)?))).collect())
+    }
+
     /// Whether the directories in `own` still have these versions. Blocks.
     pub(super) fn hold_in(&self, own: impl AsFd) -> bool {
         let holds = |(path, version): &(String, FileVersion)| version_of(&own, path) == Some(*version);

@@ -11,12 +11,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint_path::scratch;
-use super::outputs::{Collected, NotStored, Occasion, SavedFiles};
+use super::saving::{NotStored, Occasion, SavedFiles, Saving};
 use crate::Executor;
 use crate::PodEvents;
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::pod::Pod;
+use crate::ranks;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_model::file::FileRef;
@@ -87,30 +88,20 @@ pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> ! {
 }
 
 async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Result<SavedFiles, NotStored> {
-    let (store, cluster) =
-        core.files.get().zip(core.cluster.get()).ok_or(NotStored::lasting("this node has no store"))?;
-    let store = &store.for_purpose(purpose, Arc::default());
-    let wanted_for = if purpose == Purpose::Upload { FilesFor::Client } else { FilesFor::Checkpoint };
-    let storing = async {
-        let opened = foreign_files::open_outputs(core, pod).await;
-        let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;
-        // Rank 0 gives up its save for any note, but no attempt could store a pipe or a socket.
-        if pod.spec().checkpoint.is_some() && wanted_for == FilesFor::Checkpoint {
-            collected.notes.retain(|note| note.kind == NoteKind::StaleFiles);
-            scratch::mark_files_of_rank(pod, &mut collected.contents.tree).await;
-        }
-        if let Err(error) = opened {
-            collected.notes.push(Note::new(NoteKind::StaleFiles, error.reason));
-        }
-        if let Some(rank) = &pod.rank {
-            rank.add_live_files(&mut collected, &**cluster, key, wanted_for).await?;
-        }
-        collected.store(&**store).await
-    };
-    let stored = storing.await;
-    // Later saves do not store these pieces again, even if this one has failed.
-    pod.session.check_copies(&**store);
-    stored
+    let store = core.files.get().ok_or(NotStored::lasting("this node has no store"))?;
+    let mut saving = Saving::new(pod, store.for_purpose(purpose, Arc::default()), purpose, Occasion::WhileRunning);
+    let opened = foreign_files::open_outputs(core, pod).await;
+    saving.add_outputs().await?;
+    // Rank 0 gives up its save for any note, but no attempt could store a pipe or a socket.
+    if pod.spec().checkpoint.is_some() && purpose != Purpose::Upload {
+        saving.notes.retain(|note| note.kind == NoteKind::StaleFiles);
+        scratch::mark_files_of_rank(pod, &mut saving.contents.tree).await;
+    }
+    if let Err(error) = opened {
+        saving.notes.push(Note::new(NoteKind::StaleFiles, error.reason));
+    }
+    ranks::add_files(core, key, &mut saving).await?;
+    saving.finish().await
 }
 
 /// Stores the files of a kept directory for a client. They may still not fit, so they get their lease only after a whole save.
@@ -123,11 +114,6 @@ async fn store_unstored(core: &Core, pod: &Pod, key: AttemptKey) -> Result<Saved
         files.hold(directory, Purpose::Upload).await?;
     }
     Ok(stored)
-}
-
-/// The receiver only shows the notes.
-fn for_other_node(SavedFiles { directory, notes }: SavedFiles) -> StoredFiles {
-    StoredFiles { directory, notes: notes.iter().map(Note::to_string).collect() }
 }
 
 impl Executor {
@@ -162,18 +148,17 @@ impl Executor {
                 Purpose::Save(Save::last(key.claim, SaveKind::Files))
             };
             let not_running = || refusal("the program of the job has not started yet, or has just ended");
-            let Some(pod) = self.core.registry.get(key) else {
-                let pod = self.reopen(key).await.map_err(|_| not_running())?;
-                return store_unstored(&self.core, &pod, key)
-                    .await
-                    .map(for_other_node)
-                    .map_err(|error| refusal(&error.reason));
+            let stored = match self.core.registry.get(key) {
+                None => store_unstored(&self.core, &self.reopen(key).await.map_err(|_| not_running())?, key).await,
+                Some(pod) if pod.session.has_started() => {
+                    let storing = store(&self.core, &pod, key, purpose);
+                    pod.entrance.ended().run_until_cancelled(storing).await.ok_or_else(not_running)?
+                }
+                Some(_) => return Err(not_running()),
             };
-            if !pod.session.has_started() {
-                return Err(not_running());
-            }
-            let stored = pod.entrance.ended().run_until_cancelled(store(&self.core, &pod, key, purpose)).await;
-            stored.ok_or_else(not_running)?.map(for_other_node).map_err(|error| refusal(&error.reason))
+            let SavedFiles { directory, notes } = stored.map_err(|error| refusal(&error.reason))?;
+            // The receiver only shows the notes.
+            Ok(StoredFiles { directory, notes: notes.iter().map(Note::to_string).collect() })
         })
     }
 }

@@ -1,16 +1,16 @@
-//! Fetches the input files of a job before it starts, and defines the store to which `outputs` sends what it leaves.
+//! Fetches the input files of a job before it starts, and defines the store to which [`saving`] sends what it leaves.
 //!
 //! - The files are stored before the end is reported. So a job that has succeeded has its files on other nodes.
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
 pub(super) mod above;
 pub(super) mod access;
-mod accounting;
 mod changes;
 pub(super) mod checkpoint_path;
 mod data_trees;
 pub(super) mod download;
 mod inputs;
+pub(super) mod keep;
 pub(super) mod kept_trees;
 pub(super) mod left_files;
 mod linked_trees;
@@ -21,6 +21,7 @@ pub(super) mod placing;
 pub(super) mod pools;
 pub(super) mod progress;
 mod resolve;
+pub(super) mod saving;
 mod search;
 mod unpacking;
 pub(super) mod unstored;
@@ -42,7 +43,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 
+use self::changes::Snapshot;
+use self::keep::Keep;
 use self::kept_trees::{Inventory, Listing, TreeReuse};
+use self::linked_trees::DirectoryVersions;
 use self::work_dirs::WorkDir;
 use super::context::Core;
 use super::launch::failure::{could_not_start, node_cannot_start};
@@ -164,7 +168,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
             write_software(core, &**files, pod, JobInputs::of_attempt(start, &bytes), software.files, &work_dir)
                 .await?;
         }
-        let needs_snapshot = spec.sync || spec.checkpoint.is_some() || spec.files_out.is_empty() && !is_for_worker;
+        let needs_snapshot = Keep::of(spec).needs_snapshot() && !is_for_worker;
         let listed = list_inputs(spec, inputs, &work_dir, needs_snapshot).await;
         work_dir.listing =
             listed.map_err(|error| node_cannot_start(&format!("the inputs cannot be listed: {error}")))?;
@@ -178,7 +182,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     let fetched =
         progress::report(core, start.key, &bytes, |bytes| Transfer::Fetching { bytes }, Box::pin(fetching)).await;
     if fetched.is_ok() && spec.has_input_files() {
-        pod.outputs.note_inputs(work_dir.own(), spec).await;
+        outputs::note_inputs(pod, work_dir.own(), spec).await;
     }
     // This follows the notes on the inputs, so that the restored files count as the job's own.
     let restores = fetched.is_ok() && start.stored_checkpoint.is_some() && pod.facts.lost_checkpoint.get().is_none();
@@ -208,7 +212,7 @@ async fn list_inputs(
         return Ok(None);
     }
     let is_sync = spec.sync;
-    let data = if spec.sync { BTreeSet::new() } else { inputs::data_names(spec).map(str::to_owned).collect() };
+    let data = if is_sync { BTreeSet::new() } else { inputs::data_names(spec).map(str::to_owned).collect() };
     let (dir, own) = (work_dir.path().to_owned(), work_dir.own());
     let list = move || {
         let top = std::fs::File::open(&own)?;
@@ -219,20 +223,26 @@ async fn list_inputs(
             let path = own.join(name);
             // A project can have files in the same directory.
             if !contents.keys().any(|file| Path::new(file).starts_with(&path)) {
-                tree.note_versions(&top);
+                tree.versions = DirectoryVersions::of(&tree.index, &top);
                 linked.insert(name.clone(), tree.versions.clone());
             }
         }
         let contents = (is_sync || inventory.is_some()).then_some(&contents);
-        let snapshot = changes::Snapshot::take(&own, data, contents, copies, linked)?;
+        let mut snapshot = Snapshot::take(&own, data, contents, copies)?;
         if needs_snapshot {
+            snapshot.linked = linked;
             snapshot.save(&dir)?;
         }
         let Some(mut inventory) = inventory else { return Ok(None) };
-        inventory.entries.extend(snapshot.into_entries());
+        inventory.add_copies(snapshot.take_index());
         Ok(Listing::new(&own, inventory).ok().map(Box::new))
     };
     access::with_rights_of(None, list).await
+}
+
+/// Whether the files of a process of this job belong to the OS user of the node.
+fn has_user_of_node(spec: &Spec) -> bool {
+    spec.user.is_none() || !rustix::process::geteuid().is_root()
 }
 
 /// Writes `files_in` and `files_from` into `dir`.

@@ -20,11 +20,11 @@ use tokio_util::task::TaskTracker;
 
 use super::download::{Download, Parts, check_space, close_written, write_parts};
 use super::inputs::{JobInputs, create_file, with_directories};
-use super::outputs::STAMP_TICK;
 use super::{MAX_PARALLEL_FILES, cannot_write};
 use crate::caches::files::{CachedFile, FileCache, Use};
 use crate::sandbox::isolation::Isolation;
 use crate::sandbox::private_mounts::may_mount;
+use flockwork_io::file_version::STAMP_TICK;
 use flockwork_io::log::warn;
 use flockwork_model::file::{FileRef, PIECE_BYTES};
 use flockwork_model::request::{ErrorCode, RequestError};

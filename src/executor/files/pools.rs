@@ -1,5 +1,6 @@
 //! Chooses the pool from which a job gets its work directory.
 
+use super::keep::{Keep, When};
 use super::work_dirs::{self, WorkDir, WorkDirPool};
 use crate::launch::failure::node_cannot_start;
 use crate::layout::Layout;
@@ -41,11 +42,8 @@ impl WorkDirPools {
         let pool = self.pool_for(spec);
         // A directory with files of `files_out` may have to outlast this start of the node.
         // A program that resumes may still write to the path of an earlier attempt, so no other job must get that path.
-        let taken = if spec.user.is_some() || spec.keeps_files() || spec.checkpoint.is_some() {
-            pool.take_unique()
-        } else {
-            pool.take()
-        };
+        let taken =
+            if spec.user.is_some() || Keep::of(spec).when != When::Never { pool.take_unique() } else { pool.take() };
         taken.map_err(|error| {
             let dir = pool.dir().display();
             node_cannot_start(&format!("cannot create a work directory for the job in {dir}: {error}"))

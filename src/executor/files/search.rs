@@ -6,7 +6,7 @@
 //! - Each match that cannot be kept, and each pattern without a match, becomes a note for the user.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
@@ -16,15 +16,16 @@ use std::sync::LazyLock;
 
 use globset::GlobBuilder;
 use regex::bytes::{RegexSet, RegexSetBuilder};
-use rustix::fs::{AtFlags, Dir, FileType, OFlags, ResolveFlags, Stat};
+use rustix::fs::{AtFlags, Dir, FileType, OFlags, ResolveFlags};
 use rustix::io::Errno;
-use tokio_util::sync::CancellationToken;
 
-use super::access::{View, open_dir, refuse_proc};
+use super::access::{FOLLOW_LINKS, JobDir, REFUSE_LINKS, open_dir, refuse_proc};
 use super::resolve;
+use flockwork_io::file_version::FileVersion;
+use flockwork_io::index::{Entry, Index};
 use flockwork_model::file::{check_path, is_within, link_destination, listed, quoted_pattern};
 use flockwork_model::notes::{Note, NoteKind};
-use flockwork_model::stored::{MAX_JOB_PATHS, MAX_TREE_FILES};
+use flockwork_model::stored::MAX_TREE_FILES;
 
 /// A search ends if the paths that it has seen have more bytes than this for each file that it may list.
 const SEEN_BYTES_PER_FILE: usize = 135;
@@ -44,15 +45,15 @@ static MATCHES_ALL: LazyLock<RegexSet> =
 /// The result of a search.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Outputs {
-    /// Regular files, and links that are stored as the files to which they lead.
-    pub(super) files: Vec<(String, Links)>,
-    /// Links that stay links, with their targets.
-    pub(super) links: Vec<(String, String)>,
-    /// Directories, with their modes.
-    pub(super) directories: Vec<(String, u32)>,
-    /// Matches that cannot be kept, each with the reason.
-    left_out: Vec<LeftOut>,
-    /// The directories that could not be opened.
+    /// The directory that was searched.
+    pub(super) dir: JobDir,
+    /// Among its files are the links that are stored as the files to which they lead.
+    pub(super) index: Index,
+    /// Whether a link leads to some of the files.
+    has_followed_link: bool,
+    /// The matches that cannot be kept, each with its kind as text for people.
+    left_out: BTreeMap<String, String>,
+    /// The whole paths of the directories that can have matches, and could not be opened.
     closed: Vec<PathBuf>,
     /// Why the path of a match cannot be stored. The directory must stay then.
     pub(super) bad_name: Option<String>,
@@ -75,43 +76,11 @@ pub(super) struct Outputs {
     pub(super) directory_changed: i64,
 }
 
-/// Whether links are followed when a file is opened. They never lead out of the working directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Links {
-    Refuse,
-    Follow,
-}
-
-impl Links {
-    pub(super) fn resolve(self) -> ResolveFlags {
-        match self {
-            Self::Refuse => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
-            Self::Follow => ResolveFlags::BENEATH,
-        }
-    }
-}
-
-/// An entry that cannot be kept.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct LeftOut {
-    path: String,
-    /// The kind of the entry, as text for people.
-    what: String,
-}
-
-impl LeftOut {
-    fn new(path: impl std::fmt::Display, what: impl Into<String>) -> Self {
-        Self { path: path.to_string(), what: what.into() }
-    }
-}
-
-impl std::fmt::Display for LeftOut {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "`{}` ({})", self.path, self.what)
-    }
-}
-
 impl Outputs {
+    pub(super) fn new(dir: &JobDir) -> Self {
+        Self { dir: dir.clone(), ..Self::default() }
+    }
+
     /// Names the patterns without a match, and the files that exist.
     pub(super) fn note_of_unmatched(&self) -> Option<Note> {
         let others = listed(self.others.iter().map(|(_, path)| format!("`{}`", path.display())), self.other_count);
@@ -131,45 +100,51 @@ impl Outputs {
         if old.is_empty() {
             return Ok(());
         }
-        self.retain(|path| !old.contains(path));
+        self.index.retain(|path| !old.contains(path));
         for pattern in patterns {
             let automaton = patterns_of(std::slice::from_ref(pattern))?;
-            let mut remaining = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
             let matches = |path: &String| is_matched(path, &automaton);
-            if old.iter().any(matches) && !remaining.any(matches) {
+            if old.iter().any(matches) && !self.index.leaves().any(matches) {
                 self.untouched.push(pattern.clone());
             }
         }
         Ok(())
     }
 
-    /// Leaves out the files below `dir` that do not belong to the job's user, such as a renamed file of `data`. Blocks.
-    pub(super) fn leave_out_foreign(&mut self, dir: &Path, uid: u32) {
-        let is_foreign = |path: &str| rustix::fs::stat(dir.join(path)).is_ok_and(|found| found.st_uid != uid);
-        let foreign = self.files.extract_if(.., |(path, _)| is_foreign(path));
-        self.left_out.extend(foreign.map(|(path, _)| LeftOut::new(path, "a file of another user: copy it instead")));
+    /// Leaves out the files that do not belong to the job's own user, such as a renamed file of `data`. Blocks.
+    pub(super) fn leave_out_foreign(&mut self) {
+        let Some(uid) = self.dir.own_uid else { return };
+        let is_foreign = |path: &str| rustix::fs::stat(self.dir.path.join(path)).is_ok_and(|found| found.st_uid != uid);
+        for (path, _) in self.index.files.extract_if(.., |path, _| is_foreign(path)) {
+            self.left_out.insert(path, "a file of another user: copy it instead".to_owned());
+        }
+    }
+
+    fn describe_left_out(&self) -> impl Iterator<Item = String> {
+        self.left_out.iter().map(|(path, kind)| format!("`{path}` ({kind})"))
     }
 
     /// Names the matches that cannot be kept.
     pub(super) fn note_of_left_out(&self) -> Option<Note> {
-        let list = listed(self.left_out.iter().map(LeftOut::to_string), self.left_out.len())?;
-        let note = if self.left_out.iter().all(|entry| entry.what == SPECIAL_FILE) {
+        let list = listed(self.describe_left_out(), self.left_out.len())?;
+        let note = if self.left_out.values().all(|kind| kind == SPECIAL_FILE) {
             Note::new(NoteKind::UnkeptSpecialFiles, format!("did not keep {list}"))
         } else if self.has_changes {
             Note::new(NoteKind::UnkeptChanges, format!("--sync did not keep {list}"))
         } else {
             Note::new(NoteKind::UnkeptMatches, format!("did not keep {list}"))
         };
-        Some(note.with_paths(self.left_out.iter().map(|entry| &entry.path)))
+        Some(note.with_paths(self.left_out.keys()))
     }
 
     /// Describes an entry that cannot be kept, if there is any.
     pub(super) fn first_loss(&self) -> Option<String> {
-        self.left_out.first().map(LeftOut::to_string).or_else(|| self.bad_name.clone())
+        self.describe_left_out().next().or_else(|| self.bad_name.clone())
     }
 
     pub(super) fn check_count(&self, limit: usize) -> io::Result<()> {
-        let (files, directories) = (self.files.len() + self.links.len(), self.directories.len() + self.left_out.len());
+        let files = self.index.files.len() + self.index.links.len();
+        let directories = self.index.directories.len() + self.left_out.len();
         if files.max(directories) <= limit {
             return Ok(());
         }
@@ -177,57 +152,35 @@ impl Outputs {
         Err(io::Error::other(format!("more than {limit} {kind} match: store an archive instead")))
     }
 
-    /// The paths of the files, links and directories.
-    pub(super) fn paths(&self) -> impl Iterator<Item = &String> {
-        let named = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
-        named.chain(self.directories.iter().map(|(path, _)| path))
-    }
-
-    pub(super) fn retain(&mut self, keeps: impl Fn(&String) -> bool) {
-        self.files.retain(|(path, _)| keeps(path));
-        self.links.retain(|(path, _)| keeps(path));
-        self.directories.retain(|(path, _)| keeps(path));
-    }
-
     /// Removes entries that are not the job's work, also from those that cannot be kept.
-    pub(super) fn forget(&mut self, is_foreign: impl Fn(&String) -> bool) {
-        self.retain(|path| !is_foreign(path));
-        self.left_out.retain(|entry| !is_foreign(&entry.path));
+    pub(super) fn forget(&mut self, is_foreign: impl Fn(&str) -> bool) {
+        self.index.retain(|path| !is_foreign(path));
+        self.left_out.retain(|path, _| !is_foreign(path));
     }
 
-    /// Adds the result of [`find_all`]. Its links stay links, also where a pattern has followed them.
+    /// Adds the result of [`JobDir::find_all`]. Its links stay links, also where a pattern has followed them.
     pub(super) fn add(&mut self, all: Self) {
-        if self.paths().next().is_some() {
-            let links: BTreeSet<String> = all.links.iter().map(|(path, _)| path.clone()).collect();
-            let known: BTreeSet<&String> = all.paths().collect();
-            self.retain(|path| !known.contains(path) && !is_within(path, &links));
-        }
-        self.files.extend(all.files);
-        self.links.extend(all.links);
-        self.directories.extend(all.directories);
+        let links = all.index.links.keys().cloned().collect();
+        self.index.retain(|path| !all.index.contains(path) && !is_within(path, &links));
+        self.index.append(all.index);
         self.has_changes = true;
         self.directory_changed = self.directory_changed.max(all.directory_changed);
         self.closed.extend(all.closed);
         self.left_out.extend(all.left_out);
-        self.left_out.sort();
-        self.left_out.dedup();
         self.bad_name = self.bad_name.take().or(all.bad_name);
     }
 
-    /// The paths below `dir` that are needed to store the matches, or `None` if they are not all known. Blocks.
-    pub(super) fn needed_paths(&self, dir: &Path) -> Option<BTreeSet<PathBuf>> {
-        let is_known = self.left_out.is_empty()
-            && self.bad_name.is_none()
-            && self.files.iter().all(|(_, links)| *links == Links::Refuse);
-        is_known.then(|| self.paths().map(|path| dir.join(path)).collect())
+    /// The whole paths that are needed to store the matches, or `None` if they are not all known.
+    pub(super) fn needed_paths(&self) -> Option<BTreeSet<PathBuf>> {
+        let is_known = self.first_loss().is_none() && !self.has_followed_link;
+        is_known.then(|| self.index.paths().map(|path| self.dir.path.join(path)).collect())
     }
 
-    /// The matches below `dir` that this process may not read, and such directories that may hide matches. Blocks.
-    pub(super) fn unreadable(&self, dir: &Path, patterns: &[String]) -> Vec<PathBuf> {
-        let closed = self.closed.iter().filter(|path| patterns.iter().any(|pattern| may_have_match(path, pattern)));
-        let files = self.files.iter().map(|(path, _)| dir.join(path));
+    /// The matches that this process may not read, and such directories that may hide matches. Blocks.
+    pub(super) fn unreadable(&self) -> Vec<PathBuf> {
+        let files = self.index.files.keys().map(|path| self.dir.path.join(path));
         let denied = files.filter(|path| rustix::fs::access(path, rustix::fs::Access::READ_OK) == Err(Errno::ACCESS));
-        closed.map(|path| dir.join(path)).chain(denied).collect()
+        self.closed.iter().cloned().chain(denied).collect()
     }
 
     fn text_of(&mut self, path: &Path) -> Option<String> {
@@ -252,159 +205,146 @@ impl Outputs {
         }
     }
 
+    fn add_file(&mut self, top: &OwnedFd, path: String) {
+        let entry = match rustix::fs::statat(top, &path, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(found) => Entry::of_stat(&found),
+            Err(Errno::NOENT) => return,
+            // The file still counts, so that its read fails and names the cause.
+            Err(_) => Entry::default(),
+        };
+        self.index.files.insert(path, entry);
+    }
+
     /// A link stays a link if its target is kept too, or does not exist. Otherwise its file is stored in its place.
-    fn add_link(&mut self, dir: &Path, top: &OwnedFd, path: String, patterns: &RegexSet) {
+    fn add_link(&mut self, top: &OwnedFd, path: String, patterns: &RegexSet) {
         let target = target_of(top, Path::new(&path));
-        let target = relative_target(dir, &path, &target).unwrap_or(target);
+        let target = relative_target(&self.dir.path, &path, &target).unwrap_or(target);
         let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let found = resolve::open(top, Path::new(&path), flags, Links::Follow.resolve()).and_then(rustix::fs::fstat);
+        let found = resolve::open(top, Path::new(&path), flags, FOLLOW_LINKS).and_then(rustix::fs::fstat);
         let is_kept = |destination: String| matches!(found, Err(Errno::NOENT)) || is_matched(&destination, patterns);
         if link_destination(&path, &target).is_some_and(is_kept) {
-            self.links.push((path, target));
-        } else if found.is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::RegularFile) {
-            self.files.push((path, Links::Follow));
+            self.index.links.insert(path, target);
+        } else if let Ok(found) = found
+            && FileType::from_raw_mode(found.st_mode).is_file()
+        {
+            self.index.files.insert(path, Entry::of_stat(&found));
+            self.has_followed_link = true;
         } else {
-            self.left_out
-                .push(LeftOut::new(&path, format!("a link to `{target}`, which is outside of the kept files")));
+            self.left_out.insert(path, format!("a link to `{target}`, which is outside of the kept files"));
         }
     }
 }
 
-/// Searches `dir`, and then `tmp` for the patterns that have matched nothing. Returns each directory with its matches. Blocks.
-pub(super) fn find_with_fallback(
-    dir: &Path,
-    tmp: Option<PathBuf>,
-    view: &View,
-    patterns: &[String],
-    stop: &CancellationToken,
-) -> io::Result<Vec<(PathBuf, Outputs)>> {
-    let mut found = find_outputs(dir, view, patterns, stop)?;
-    let Some(tmp) = tmp.filter(|_| !found.unmatched.is_empty()) else { return Ok(vec![(dir.to_owned(), found)]) };
-    let mut further = find_outputs(&tmp, view, &found.unmatched, stop)?;
-    found.unmatched = std::mem::take(&mut further.unmatched);
-    Ok(vec![(dir.to_owned(), found), (tmp, further)])
-}
+/// All these methods block. They fail if there are too many files, or if nobody waits for them any more.
+impl JobDir {
+    /// Searches this directory, and then `tmp` for the patterns that have matched nothing.
+    pub(super) fn find_with_fallback(&self, tmp: Option<PathBuf>, patterns: &[String]) -> io::Result<Vec<Outputs>> {
+        let mut found = self.find_matches(patterns)?;
+        let Some(tmp) = tmp.filter(|_| !found.unmatched.is_empty()) else { return Ok(vec![found]) };
+        let mut further = self.at(tmp).find_matches(&found.unmatched)?;
+        found.unmatched = std::mem::take(&mut further.unmatched);
+        Ok(vec![found, further])
+    }
 
-/// Returns the entries below `dir` that match one of the patterns, or are in a directory that does. Blocks.
-///
-/// # Errors
-/// There are too many files, or `stop` was cancelled.
-pub(super) fn find_outputs(
-    dir: &Path,
-    view: &View,
-    patterns: &[String],
-    stop: &CancellationToken,
-) -> io::Result<Outputs> {
-    find(dir, view, patterns, &patterns_of(patterns)?, &mut |_| !patterns.is_empty(), MAX_TREE_FILES, stop)
-}
+    /// Returns the entries that match one of the patterns, or are in a directory that does.
+    pub(super) fn find_matches(&self, patterns: &[String]) -> io::Result<Outputs> {
+        self.find(patterns, &patterns_of(patterns)?, MAX_TREE_FILES, &mut |_| !patterns.is_empty())
+    }
 
-/// Returns all entries below `dir`, except for the directories that `enters` refuses. Blocks.
-pub(super) fn find_all(
-    dir: &Path,
-    view: &View,
-    enters: &mut dyn FnMut(&Path) -> bool,
-    stop: &CancellationToken,
-) -> io::Result<Outputs> {
-    find(dir, view, &[EVERYTHING.to_owned()], &MATCHES_ALL, enters, MAX_TREE_FILES, stop)
-}
+    /// Returns all entries, except for the directories that `enters` refuses.
+    pub(super) fn find_all(&self, max_files: usize, mut enters: impl FnMut(&Path) -> bool) -> io::Result<Outputs> {
+        self.find(&[EVERYTHING.to_owned()], &MATCHES_ALL, max_files, &mut enters)
+    }
 
-/// Like [`find_all`], with room for all the inputs that a job may have, beside its outputs. Blocks.
-pub(super) fn find_among_inputs(
-    dir: &Path,
-    view: &View,
-    enters: &mut dyn FnMut(&Path) -> bool,
-    stop: &CancellationToken,
-) -> io::Result<Outputs> {
-    find(dir, view, &[EVERYTHING.to_owned()], &MATCHES_ALL, enters, MAX_JOB_PATHS + MAX_TREE_FILES, stop)
-}
-
-fn find(
-    dir: &Path,
-    view: &View,
-    patterns: &[String],
-    automaton: &RegexSet,
-    enters: &mut dyn FnMut(&Path) -> bool,
-    max_files: usize,
-    stop: &CancellationToken,
-) -> io::Result<Outputs> {
-    let top = match open_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Ok(Outputs { unmatched: patterns.to_vec(), ..Outputs::default() });
-        }
-        opened => opened?,
-    };
-    let (mut found, mut seen, mut matched) = (Outputs::default(), 0, BTreeSet::new());
-    // The directories to read, whether all entries in them match, and whether a link leads to them.
-    let mut unread = vec![(PathBuf::new(), automaton.is_match(b""), Links::Refuse)];
-    while let Some((below, all_match, links)) = unread.pop() {
-        let mut opened = open_subdirectory(&top, &below, view, links);
-        if opened.is_none() {
-            found.closed.push(below.clone());
-        }
-        for (name, kind) in entries_of(opened.as_mut()) {
-            let path = below.join(name);
-            seen += path.as_os_str().len();
-            if seen > max_files * SEEN_BYTES_PER_FILE {
-                return Err(io::Error::other("the working directory has too many files to search"));
+    fn find(
+        &self,
+        patterns: &[String],
+        automaton: &RegexSet,
+        max_files: usize,
+        enters: &mut dyn FnMut(&Path) -> bool,
+    ) -> io::Result<Outputs> {
+        let mut found = Outputs::new(self);
+        let top = match open_dir(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Ok(Outputs { unmatched: patterns.to_vec(), ..found });
             }
-            if stop.is_cancelled() {
-                return Err(io::Error::other("the search was stopped"));
+            opened => opened?,
+        };
+        let (mut seen, mut matched) = (0, BTreeSet::new());
+        // The directories to read, whether all entries in them match, and whether a link leads to them.
+        let mut unread = vec![(PathBuf::new(), automaton.is_match(b""), REFUSE_LINKS)];
+        while let Some((below, all_match, links)) = unread.pop() {
+            let mut opened = self.open_subdirectory(&top, &below, links);
+            for (name, kind) in entries_of(opened.as_mut()) {
+                let path = below.join(name);
+                seen += path.as_os_str().len();
+                if seen > max_files * SEEN_BYTES_PER_FILE {
+                    return Err(io::Error::other("the working directory has too many files to search"));
+                }
+                if self.stop.is_cancelled() {
+                    return Err(io::Error::other("the search was stopped"));
+                }
+                let mut matches = all_match;
+                // The automaton costs more than the rest of the search, and can tell nothing new once each pattern has a match.
+                if !all_match || matched.len() < patterns.len() {
+                    let matching = automaton.matches(path.as_os_str().as_bytes());
+                    matched.extend(matching.iter());
+                    matches |= matching.matched_any();
+                }
+                if kind.is_dir() {
+                    unread.extend(enters(&path).then_some((path, matches, links)));
+                } else if kind.is_symlink() && self.stands_for_directory(&top, &path, patterns, automaton) {
+                    unread.push((path, matches, FOLLOW_LINKS));
+                    found.has_followed_link = true;
+                } else if !matches {
+                    found.add_other(path, patterns);
+                } else if !kind.is_file() && !kind.is_symlink() {
+                    found.left_out.insert(path.display().to_string(), SPECIAL_FILE.to_owned());
+                } else if let Some(name) = found.text_of(&path) {
+                    if kind.is_file() { found.add_file(&top, name) } else { found.add_link(&top, name, automaton) }
+                }
+                found.check_count(max_files)?;
             }
-            let mut matches = all_match;
-            // The automaton costs more than the rest of the search, and can tell nothing new once each pattern has a match.
-            if !all_match || matched.len() < patterns.len() {
-                let matching = automaton.matches(path.as_os_str().as_bytes());
-                matched.extend(matching.iter());
-                matches |= matching.matched_any();
+            let directory = opened.and_then(|dir| dir.stat().ok());
+            let changed = directory.map(|directory| FileVersion::of_stat(&directory).changed());
+            // The patterns are asked last, because that builds an automaton for each of their parts.
+            let is_news = changed.is_none_or(|changed| changed > found.directory_changed);
+            if is_news && patterns.iter().any(|pattern| may_have_match(&below, pattern)) {
+                match changed {
+                    Some(changed) => found.directory_changed = changed,
+                    None => found.closed.push(self.path.join(&below)),
+                }
             }
-            if kind == FileType::Directory {
-                unread.extend(enters(&path).then_some((path, matches, links)));
-            } else if kind == FileType::Symlink && stands_for_directory(&top, &path, view, patterns, automaton) {
-                unread.push((path, matches, Links::Follow));
-            } else if !matches {
-                found.add_other(path, patterns);
-            } else if kind == FileType::RegularFile {
-                let name = found.text_of(&path);
-                found.files.extend(name.map(|name| (name, links)));
-            } else if kind == FileType::Symlink {
-                found.text_of(&path).into_iter().for_each(|name| found.add_link(dir, &top, name, automaton));
-            } else {
-                found.left_out.push(LeftOut::new(path.display(), SPECIAL_FILE));
+            if all_match
+                && !below.as_os_str().is_empty()
+                && let Some(name) = found.text_of(&below)
+            {
+                match directory {
+                    Some(directory) => _ = found.index.directories.insert(name, directory.st_mode),
+                    None => _ = found.left_out.insert(name, "a directory that cannot be read".to_owned()),
+                }
             }
             found.check_count(max_files)?;
         }
-        let directory = opened.and_then(|dir| dir.stat().ok());
-        let changed = directory.as_ref().map_or(0, changed);
-        if changed > found.directory_changed && patterns.iter().any(|pattern| may_have_match(&below, pattern)) {
-            found.directory_changed = changed;
-        }
-        if all_match
-            && !below.as_os_str().is_empty()
-            && let Some(name) = found.text_of(&below)
-        {
-            match directory {
-                Some(directory) => found.directories.push((name, directory.st_mode)),
-                None => found.left_out.push(LeftOut::new(below.display(), "a directory that cannot be read")),
-            }
-        }
-        found.check_count(max_files)?;
+        let unmatched = patterns.iter().enumerate().filter(|(at, _)| !matched.contains(at));
+        found.unmatched = unmatched.map(|(_, pattern)| pattern.clone()).collect();
+        Ok(found)
     }
-    let unmatched = patterns.iter().enumerate().filter(|(at, _)| !matched.contains(at));
-    found.unmatched = unmatched.map(|(_, pattern)| pattern.clone()).collect();
-    Ok(found)
-}
 
-/// The ctime, in nanoseconds since 1970.
-pub(super) fn changed(found: &Stat) -> i64 {
-    found.st_ctime.saturating_mul(1_000_000_000).saturating_add_unsigned(found.st_ctime_nsec)
-}
+    /// Whether a pattern spells this link, and the link leads to a directory that is not kept under its own name.
+    fn stands_for_directory(&self, top: &OwnedFd, link: &Path, patterns: &[String], automaton: &RegexSet) -> bool {
+        let destination = || link_destination(link.to_str()?, &target_of(top, link));
+        patterns.iter().any(|pattern| Path::new(pattern).starts_with(link))
+            && destination().is_some_and(|destination| !is_matched(&destination, automaton))
+            && self.open_subdirectory(top, link, FOLLOW_LINKS).is_some()
+    }
 
-/// Whether a pattern spells this link, and the link leads to a directory that is not kept under its own name.
-fn stands_for_directory(top: &OwnedFd, link: &Path, view: &View, patterns: &[String], automaton: &RegexSet) -> bool {
-    let destination = || link_destination(link.to_str()?, &target_of(top, link));
-    patterns.iter().any(|pattern| Path::new(pattern).starts_with(link))
-        && destination().is_some_and(|destination| !is_matched(&destination, automaton))
-        && open_subdirectory(top, link, view, Links::Follow).is_some()
+    /// Opens a directory below `top`. Returns `None` if a refused link leads to it: a process of the job's owner may have
+    /// put it there during the search.
+    fn open_subdirectory(&self, top: &OwnedFd, below: &Path, links: ResolveFlags) -> Option<Dir> {
+        let opened = resolve::open(top, &Path::new(".").join(below), OFlags::DIRECTORY | OFlags::CLOEXEC, links);
+        opened.ok().filter(|dir| refuse_proc(dir).is_ok() && self.shows(dir)).and_then(|dir| Dir::new(dir).ok())
+    }
 }
 
 /// Whether a path in `dir` can match the pattern.
@@ -428,17 +368,9 @@ pub(super) fn relative_target(dir: &Path, link: &str, target: &str) -> Option<St
 /// Returns an empty text if the link cannot be read, or if another link leads to it.
 fn target_of(top: &OwnedFd, link: &Path) -> String {
     let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-    let link = resolve::open(top, link, flags, Links::Refuse.resolve());
+    let link = resolve::open(top, link, flags, REFUSE_LINKS);
     let target = link.and_then(|link| rustix::fs::readlinkat(link, "", Vec::new()));
     target.ok().and_then(|target| target.into_string().ok()).unwrap_or_default()
-}
-
-/// Opens a directory below `top`. Returns `None` if a refused link leads to it: a process of the job's owner may have
-/// put it there during the search.
-fn open_subdirectory(top: &OwnedFd, below: &Path, view: &View, links: Links) -> Option<Dir> {
-    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let opened = resolve::open(top, &Path::new(".").join(below), flags, links.resolve());
-    opened.ok().filter(|dir| refuse_proc(dir).is_ok() && view.shows(dir)).and_then(|dir| Dir::new(dir).ok())
 }
 
 /// Returns the names and types of the entries of a directory.
@@ -481,13 +413,11 @@ mod tests {
 
     fn search(dir: &Path, patterns: &[&str]) -> Outputs {
         let patterns: Vec<String> = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
-        find_outputs(dir, &View::OfNode, &patterns, &CancellationToken::new()).unwrap()
+        JobDir::of_node(dir.to_owned()).find_matches(&patterns).unwrap()
     }
 
     fn found(dir: &Path, patterns: &[&str]) -> Vec<String> {
-        let mut found: Vec<String> = search(dir, patterns).files.into_iter().map(|(path, _)| path).collect();
-        found.sort();
-        found
+        search(dir, patterns).index.files.into_keys().collect()
     }
 
     #[test]
@@ -500,7 +430,7 @@ mod tests {
         }
         assert_eq!(found(dir.path(), &["model", "outside"]), ["model/best", "model/log", "model/weights"]);
         assert_eq!(found(dir.path(), &["model/w*"]), ["model/weights"]);
-        assert!(search(dir.path(), &["model", "runs"]).links.contains(&("model".to_owned(), "runs/3".to_owned())));
+        assert_eq!(search(dir.path(), &["model", "runs"]).index.links["model"], "runs/3");
     }
 
     fn dir_with(files: &[&str]) -> tempfile::TempDir {
@@ -526,9 +456,9 @@ mod tests {
         let dir = dir_with(&["inner/token"]);
         let before = search(dir.path(), &["**"]).directory_changed;
         std::thread::sleep(flockwork_io::file_version::STAMP_TICK);
-        let mut removes = |_: &Path| fs::remove_file(dir.path().join("inner/token")).is_ok();
-        let found = find_all(dir.path(), &View::OfNode, &mut removes, &CancellationToken::new()).unwrap();
-        assert!(found.files.is_empty() && found.directory_changed > before);
+        let removes = |_: &Path| fs::remove_file(dir.path().join("inner/token")).is_ok();
+        let found = JobDir::of_node(dir.path().to_owned()).find_all(MAX_TREE_FILES, removes).unwrap();
+        assert!(found.index.files.is_empty() && found.directory_changed > before);
         assert!(search(dir.path(), &["other/*"]).directory_changed <= before);
     }
 
@@ -558,10 +488,10 @@ mod tests {
         for (target, link) in [("a", "out/b"), ("none", "out/c"), ("../step-7", "out/latest")] {
             symlink(target, dir.path().join(link)).unwrap();
         }
-        let mut outputs = search(dir.path(), &["out"]);
-        outputs.links.sort();
-        assert_eq!(outputs.links, [("out/b".into(), "a".into()), ("out/c".into(), "none".into())]);
-        assert!(outputs.files.contains(&("out/latest".to_owned(), Links::Follow)));
+        let outputs = search(dir.path(), &["out"]);
+        assert_eq!(outputs.index.links, [("out/b".into(), "a".into()), ("out/c".into(), "none".into())].into());
+        assert_eq!(outputs.index.files["out/latest"], Entry::of(&dir.path().join("step-7").metadata().unwrap()));
+        assert_eq!(outputs.needed_paths(), None);
     }
 
     #[test]
@@ -570,13 +500,13 @@ mod tests {
         symlink(other.path().join("secret"), dir.path().join("file")).unwrap();
         symlink(Path::new("..").join(other.path().file_name().unwrap()), dir.path().join("dir")).unwrap();
         let outputs = search(dir.path(), &["**"]);
-        assert!(outputs.files.is_empty() && outputs.links.is_empty());
+        assert!(outputs.index.leaves().next().is_none());
         let note = outputs.note_of_left_out().unwrap().to_string();
         assert!(note.contains("`file` (a link") && note.contains("`dir` (a link"), "{note}");
         assert!(
-            open_subdirectory(&open_dir(dir.path()).unwrap(), Path::new("dir"), &View::OfNode, Links::Refuse).is_none()
+            outputs.dir.open_subdirectory(&open_dir(dir.path()).unwrap(), Path::new("dir"), REFUSE_LINKS).is_none()
         );
-        for links in [Links::Refuse, Links::Follow] {
+        for links in [REFUSE_LINKS, FOLLOW_LINKS] {
             assert!(open_below(dir.path(), Path::new("file"), links).is_err());
             assert!(open_below(dir.path(), Path::new("dir/secret"), links).is_err());
             assert!(open_below(Path::new("/"), Path::new("proc/version"), links).is_err());

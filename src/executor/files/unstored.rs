@@ -6,7 +6,7 @@
 //! - The [files of a job without `files_out`](super::left_files) are such a directory from the beginning.
 //! - A worker that has written files has a manifest too, so that they become left files after a crash of the node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -17,12 +17,11 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use rustix::process::getegid;
 use serde::{Deserialize, Serialize};
-use tokio_util::sync::CancellationToken;
 
-use super::access::View;
+use super::access::JobDir;
 use super::left_files::{self, LEFT_NAME};
-use super::outputs::Stamp;
-use super::search::{EVERYTHING, find_with_fallback};
+use super::outputs::MatchingInputs;
+use super::search::{EVERYTHING, Outputs};
 use super::work_dirs::{self, OWN_NAME, WorkDir};
 use crate::Executor;
 use crate::context::Core;
@@ -55,7 +54,7 @@ struct Manifest {
     cwd: PathBuf,
     /// The ids of the pod's user, group and further groups.
     user: Option<(u32, u32, Vec<u32>)>,
-    inputs: BTreeMap<String, Stamp>,
+    inputs: MatchingInputs,
     /// Whether the pod has begun without a checkpoint. Version 0.4.0 lists no `inputs` for such a pod.
     #[serde(default)]
     is_first: bool,
@@ -87,7 +86,7 @@ impl Manifest {
             spec,
             cwd: pod.facts.cwd.get().cloned().unwrap_or_default(),
             user: pod.sandbox.rights().map(Rights::to_ids),
-            inputs: pod.outputs.inputs.get().cloned().unwrap_or_default(),
+            inputs: pod.matching_inputs.get().cloned().unwrap_or_default(),
             is_first: !pod.continues,
             is_follower: pod.rank.as_ref().is_some_and(|rank| rank.start.number > 0),
         }
@@ -107,7 +106,7 @@ impl Manifest {
 
 /// Writes the manifest of a pod that has `files_out`, unless it exists, and adds a stage. Blocks.
 pub(crate) fn record(pod: &Pod, key: AttemptKey, stage: Stage) {
-    if !pod.spec().keeps_files() {
+    if !pod.keep().is_stored() {
         return;
     }
     let Some(dir) = pod.work_dir_path() else { return };
@@ -164,15 +163,8 @@ pub(crate) fn make_space(dir: &Path) {
     let (Some((manifest, _)), work_dir) = (Manifest::read(dir), WorkDir::kept(dir.to_owned())) else { return };
     let remove = || {
         let tmp = temporary_dir::is_separate(&manifest.spec).then(|| work_dir.tmp());
-        let found = find_with_fallback(
-            &manifest.cwd,
-            tmp.clone(),
-            &View::OfNode,
-            &manifest.spec.files_out,
-            &CancellationToken::new(),
-        );
-        let needed =
-            found.ok().and_then(|all| all.iter().map(|(dir, it)| it.needed_paths(dir)).collect::<Option<Vec<_>>>());
+        let found = JobDir::of_node(manifest.cwd.clone()).find_with_fallback(tmp.clone(), &manifest.spec.files_out);
+        let needed = found.ok().and_then(|all| all.iter().map(Outputs::needed_paths).collect::<Option<Vec<_>>>());
         if let Some(needed) = needed.map(|all| all.into_iter().flatten().collect()) {
             // With `sync`, a missing input would count as deleted by the job.
             let own = (!manifest.spec.sync).then(|| work_dir.own());
@@ -319,7 +311,7 @@ fn pod_of(core: &Core, dir: PathBuf, manifest: Manifest, stage: Stage) -> (Pod, 
     let mut pod = Pod::new(&start, session, token, log, None);
     pod.is_recovered = true;
     pod.continues = !is_first && !inputs.is_empty();
-    (pod.facts.cwd, pod.outputs.inputs) = (cwd.into(), inputs.into());
+    (pod.facts.cwd, pod.matching_inputs) = (cwd.into(), inputs.into());
     rights.into_iter().for_each(|rights| pod.sandbox.set_user(rights));
     pod.keep_work_dir(WorkDir::kept(dir));
     (pod, start)

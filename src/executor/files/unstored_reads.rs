@@ -1,19 +1,17 @@
 //! Reads the files of a [kept directory](super::unstored) for a client, without storing them.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
-use flockwork_model::blob::Blob;
+use flockwork_io::index::reference_of;
 use flockwork_model::call::{ListUnstored, ReadUnstored, UnstoredEntry, UnstoredPart};
-use flockwork_model::file::{FileContent, PIECE_BYTES, TOP};
+use flockwork_model::file::TOP;
 use flockwork_model::id::AttemptKey;
 
-use super::access::with_rights_of;
-use super::outputs::{Occasion, Opener, Stamp, check_size, fallback_dir, search};
-use super::search::Links;
+use super::access::{JobDir, with_rights_of};
+use super::outputs::{directory_of, fallback_dir, remove_inputs, search};
+use super::saving::check_size;
 use crate::Executor;
 use crate::pod::Pod;
 
@@ -24,7 +22,7 @@ const BYTES_PER_ENTRY: usize = 128;
 
 /// Files are hashed only when their page is due.
 enum Match {
-    File { opener: Arc<Opener>, links: Links, input: Option<Stamp> },
+    File(Arc<JobDir>),
     Other(UnstoredEntry),
 }
 
@@ -53,15 +51,16 @@ impl Executor {
         ReadUnstored { attempt, path, offset }: ReadUnstored,
     ) -> io::Result<UnstoredPart> {
         let pod = self.reopen(attempt).await?;
-        let dirs = pod.facts.cwd.get().cloned().into_iter().chain(fallback_dir(&pod));
-        let openers: Vec<Opener> = dirs.map(|dir| Opener::new(&pod, &dir)).collect();
-        let read = move || {
-            let opened = openers.iter().find_map(|opener| opener.open(&path, Links::Follow, None).ok()?);
-            let (mut file, found) = opened.ok_or_else(|| io::Error::other(format!("there is no file `{path}`")))?;
+        let (own, tmp) = (directory_of(&pod).ok_or(io::ErrorKind::NotFound)?, fallback_dir(&pod));
+        let read = move |own: &JobDir| {
+            let opened = own.open(&path).ok().flatten().or_else(|| own.at(tmp?).open(&path).ok()?);
+            let (mut file, entry) = opened.ok_or_else(|| io::Error::other(format!("there is no file `{path}`")))?;
+            let mut bytes = Vec::new();
             file.seek(SeekFrom::Start(offset))?;
-            Ok(UnstoredPart { file_size: found.len(), bytes: read_up_to(&file, MAX_ANSWER_BYTES)?.into() })
+            file.take(MAX_ANSWER_BYTES as u64).read_to_end(&mut bytes)?;
+            Ok(UnstoredPart { file_size: entry.size(), bytes: bytes.into() })
         };
-        with_rights_of(pod.sandbox.rights(), read).await
+        own.run(read).await
     }
 
     pub(super) async fn reopen(&self, attempt: AttemptKey) -> io::Result<Pod> {
@@ -73,16 +72,18 @@ impl Executor {
 
 async fn matches_of(pod: &Pod) -> io::Result<BTreeMap<String, Match>> {
     let mut matches = BTreeMap::new();
-    for (dir, found) in search(pod).await?.into_iter().rev() {
-        let (opener, left_out) = (Arc::new(Opener::new(pod, &dir)), found.note_of_left_out());
-        for (path, links) in found.files {
-            let input = Occasion::WhileRunning.skipped_input(pod, &path);
-            matches.insert(path, Match::File { opener: Arc::clone(&opener), links, input });
+    for mut found in search(pod).await?.into_iter().rev() {
+        let (left_out, dir) = (found.note_of_left_out(), Arc::new(found.dir));
+        if let Some(inputs) = pod.matching_inputs.get().filter(|_| pod.continues) {
+            remove_inputs(&mut found.index, inputs);
         }
-        for (path, target) in found.links {
+        for path in found.index.files.into_keys() {
+            matches.insert(path, Match::File(Arc::clone(&dir)));
+        }
+        for (path, target) in found.index.links {
             matches.insert(path, Match::Other(UnstoredEntry::Link { target }));
         }
-        for (path, mode) in found.directories {
+        for (path, mode) in found.index.directories {
             matches.insert(path, Match::Other(UnstoredEntry::Directory { mode }));
         }
         if let Some(reason) = found.bad_name.or_else(|| left_out.map(|note| note.to_string())) {
@@ -95,22 +96,12 @@ async fn matches_of(pod: &Pod) -> io::Result<BTreeMap<String, Match>> {
 /// Returns `None` for a file that is no output. Blocks.
 fn describe(path: &str, found: Match) -> Option<UnstoredEntry> {
     let opened = match found {
-        Match::File { opener, links, input } => opener.open(path, links, input).transpose()?,
+        Match::File(dir) => dir.open(path).transpose()?,
         Match::Other(entry) => return Some(entry),
     };
     let entry = opened.and_then(|(content, found)| {
-        check_size(&found)?;
-        let mut pieces = Vec::new();
-        for _ in 0..found.len().div_ceil(PIECE_BYTES as u64).max(1) {
-            pieces.push(FileContent::Piece(Blob::new(read_up_to(&content, PIECE_BYTES)?).reference()).reference());
-        }
-        let file = if let [only] = pieces[..] { only } else { FileContent::Pieces(pieces).reference() };
-        Ok(UnstoredEntry::File { file, mode: found.mode() })
+        check_size(found.size())?;
+        Ok(UnstoredEntry::File { file: reference_of(content, found.size())?, mode: found.mode })
     });
     Some(entry.unwrap_or_else(|error| UnstoredEntry::Missing { reason: format!("`{path}` is missing: {error}") }))
-}
-
-fn read_up_to(file: &File, limit: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    file.take(limit as u64).read_to_end(&mut bytes).map(|_| bytes)
 }

@@ -17,7 +17,7 @@ use crate::cgroups::node_cgroup::Tick;
 use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::context::Core;
 use crate::drivers::process::Spawned;
-use crate::files::outputs::Stamp;
+use crate::files::outputs::MatchingInputs;
 use crate::files::work_dirs::WorkDir;
 use crate::launch::account::{Rights, RightsIds};
 use crate::launch::pod_access::ApiToken;
@@ -60,7 +60,7 @@ pub(super) struct CarriedPod {
     cache_dir: Option<PathBuf>,
     linked_files: Vec<PathBuf>,
     mounted_trees: BTreeMap<PathBuf, PathBuf>,
-    inputs: Option<BTreeMap<String, Stamp>>,
+    inputs: Option<MatchingInputs>,
     continues: bool,
     is_swept: bool,
     memory_kills: Option<u64>,
@@ -100,7 +100,7 @@ impl CarriedPod {
             mounted_trees,
             activity,
             entrance,
-            outputs,
+            matching_inputs,
             fetching_ms,
             supervised,
             continues,
@@ -112,6 +112,7 @@ impl CarriedPod {
             token: _,
             worker: _,
             rank: _,
+            outputs: _,
             checkpoints: _,
             is_recovered: _,
             // The next start of the node saves the path anew.
@@ -155,7 +156,7 @@ impl CarriedPod {
             cache_dir: cache_dir.get().map(|dir| dir.files()),
             linked_files: linked_files.lock().iter().map(|file| hold(cached, file)).collect(),
             mounted_trees: mounted_trees.lock().iter().map(|(at, tree)| (at.clone(), hold(cached, tree))).collect(),
-            inputs: outputs.inputs.get().cloned(),
+            inputs: matching_inputs.get().cloned(),
             continues: *continues,
             fetching_ms: *fetching_ms.lock(),
             is_swept: swept.load(Relaxed),
@@ -204,7 +205,7 @@ impl CarriedPod {
             ..PodFacts::default()
         };
         *pod.fetching_ms.get_mut() = self.fetching_ms;
-        pod.outputs.inputs = once(self.inputs);
+        pod.matching_inputs = once(self.inputs);
         pod.supervised.input_offset = self.input_offset.into();
         pod.supervised.samples.peak_bytes = self.peak_memory_bytes.into();
         pod.api_token = once(self.api_token.and_then(|text| ApiToken::adopt(&text, &core.config, key.job, spec)));

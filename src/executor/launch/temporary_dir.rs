@@ -9,6 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use super::account::Identity;
+use crate::files::keep::Keep;
 use crate::files::work_dirs::WorkDir;
 use flockwork_model::spec::Spec;
 
@@ -27,7 +28,7 @@ pub(super) fn prepare(
 ) -> io::Result<PathBuf> {
     let (pool, work_dir) = (work_dir.parent().unwrap_or(work_dir), WorkDir::at(work_dir.to_owned()));
     // The node keeps each new file of such a job, and temporary files must not pass for results.
-    let keeps_all_files = !spec.keeps_files() && (is_displaced || spec.has_input_files());
+    let keeps_all_files = !Keep::of(spec).is_stored() && (is_displaced || spec.has_input_files());
     let is_separate = is_separate(spec) || keeps_all_files;
     let dir = if is_separate { work_dir.tmp() } else { work_dir.own() };
     if is_separate && !has_private_mounts {

@@ -18,7 +18,7 @@ use tokio_util::io::StreamReader;
 
 use super::{ErrorResponse, PodSession, ReportError, UploadedBody};
 use crate::FileStore;
-use crate::files::outputs::NotStored;
+use crate::files::saving::NotStored;
 use flockwork_io::clock;
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;

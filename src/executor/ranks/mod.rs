@@ -19,9 +19,8 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
-use super::cluster_access::ClusterAccess;
 use super::context::Core;
-use super::files::outputs::{Collected, NotStored};
+use super::files::saving::{NotStored, Saving};
 use super::launch::failure::node_cannot_start;
 use super::output::log::AttemptLog;
 use super::pod::Pod;
@@ -32,6 +31,7 @@ use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodEvent, PodReport, PodStart, RankStart};
 use flockwork_model::request::RequestError;
 use flockwork_model::spec::Spec;
+use flockwork_model::stored::Purpose;
 use flockwork_model::tunnel::FilesFor;
 
 /// The number of commands that rank 0 can run in one other rank at once.
@@ -85,51 +85,29 @@ impl PodRank {
         let left = self.files.get().map_or(&[][..], Vec::as_slice);
         self.checkpoint_files.lock().keys().all(|number| left.iter().any(|(rank, _)| rank == number))
     }
+}
 
-    /// Adds the files that the other ranks have left.
-    pub(super) async fn add_left_files(
-        &self,
-        own: &mut Collected,
-        cluster: &dyn ClusterAccess,
-    ) -> Result<(), NotStored> {
-        let mut files = self.checkpoint_files.lock().clone();
-        files.extend(self.files.get().into_iter().flatten().copied());
-        add_files(own, files, cluster).await
-    }
-
-    /// In rank 0, has the other ranks store their files as they are now, and adds them.
-    pub(super) async fn add_live_files(
-        &self,
-        own: &mut Collected,
-        cluster: &dyn ClusterAccess,
-        key: AttemptKey,
-        purpose: FilesFor,
-    ) -> Result<(), NotStored> {
-        if self.start.number > 0 {
-            return Ok(());
-        }
-        let mut files = self.checkpoint_files.lock().clone();
-        let storing =
-            join_all(self.start.hosts[1..].iter().map(|host| cluster.store_live_files(host.node, key, purpose)));
-        for (number, stored) in (1..).zip(storing.await) {
+/// In rank 0, adds the files of each other rank below `rank-N`: as they are now, or as it has left them.
+///
+/// They may replace files of rank 0, such as those of an earlier `fetch`.
+pub(super) async fn add_files(core: &Core, key: AttemptKey, own: &mut Saving<'_>) -> Result<(), NotStored> {
+    let (Some(rank), Some(cluster)) = (&own.pod.rank, core.cluster.get()) else { return Ok(()) };
+    let mut files = rank.checkpoint_files.lock().clone();
+    if !own.is_running() {
+        files.extend(rank.files.get().into_iter().flatten().copied());
+    } else if rank.start.number == 0 {
+        let purpose = if own.purpose == Purpose::Upload { FilesFor::Client } else { FilesFor::Checkpoint };
+        let storing = rank.start.hosts[1..].iter().map(|host| cluster.store_live_files(host.node, key, purpose));
+        for (number, stored) in (1..).zip(join_all(storing).await) {
             files.extend(stored.as_ref().ok().and_then(|stored| Some((number, stored.directory?))));
             let notes = stored.map_or_else(|error| vec![error.message], |stored| stored.notes);
             let of_rank = |text| Note { rank: Some(number as u32), ..Note::new(NoteKind::StaleFiles, text) };
             own.notes.extend(notes.into_iter().map(of_rank));
         }
         if purpose == FilesFor::Checkpoint {
-            self.checkpoint_files.lock().clone_from(&files);
+            rank.checkpoint_files.lock().clone_from(&files);
         }
-        add_files(own, files, cluster).await
     }
-}
-
-/// Adds the files of each rank below `rank-N`. They may replace files of rank 0, such as those of an earlier `fetch`.
-async fn add_files(
-    own: &mut Collected,
-    files: BTreeMap<usize, FileRef>,
-    cluster: &dyn ClusterAccess,
-) -> Result<(), NotStored> {
     let mut replaced = Vec::new();
     for (number, directory) in files {
         let with_rank = |error: RequestError| RequestError {

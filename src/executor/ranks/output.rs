@@ -11,7 +11,8 @@ use futures_util::future::join_all;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{ClusterAccess, PodRank};
+use super::PodRank;
+use crate::cluster_access::ClusterAccess;
 use crate::output::log::AttemptLog;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::request::{ErrorCode, RequestError};

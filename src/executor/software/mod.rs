@@ -17,7 +17,6 @@ pub(crate) mod start;
 mod tool_runs;
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -29,6 +28,7 @@ use crate::launch::failure::could_not_start;
 use crate::pod::Pod;
 use crate::reaping::guard::GuardProgram;
 use crate::supervision::ending::read_result;
+use flockwork_io::file_version::FileVersion;
 use flockwork_model::attempt::Exit;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodEnd;
@@ -84,8 +84,8 @@ pub(crate) fn judge_end(pod: &Pod, end: PodEnd) -> PodEnd {
 /// The time in which an attempt has installed editable projects in its directory, by the clock of the file system.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SetupTime {
-    begin: (i64, i64),
-    end: (i64, i64),
+    begin: i64,
+    end: i64,
 }
 
 impl SetupTime {
@@ -101,6 +101,6 @@ impl SetupTime {
     }
 }
 
-fn ctime(path: &Path) -> Option<(i64, i64)> {
-    fs::symlink_metadata(path).ok().map(|found| (found.ctime(), found.ctime_nsec()))
+fn ctime(path: &Path) -> Option<i64> {
+    fs::symlink_metadata(path).ok().map(|found| FileVersion::of(&found).changed())
 }

@@ -18,7 +18,8 @@ use super::{background, storing};
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::files::checkpoint_path::earlier_dirs;
-use crate::files::outputs::SavedFiles;
+use crate::files::keep::What;
+use crate::files::saving::SavedFiles;
 use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDir;
 use crate::files::{self, above, left_files};
@@ -50,7 +51,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     if !spec.serve.is_empty() {
         core.registry.report(PodEvent::Reported { key, report: PodReport::Services(Vec::new()) });
     }
-    let (has_files, keeps_files) = (pod.has_files(), spec.keeps_files());
+    let (has_files, keeps_files) = (pod.has_files(), pod.keep().is_stored());
     let changed_data = has_changed_data(&pod).await;
     // The script may be among the files that are removed below.
     let has_killed_work = end == PodEnd::Exited(Exit::Code(0))
@@ -59,7 +60,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     let stray_files = earlier_dirs::find_loss(&pod).await;
     foreign_files::take_over_work_dir(&core, &pod, key).await;
     // With `files_out`, the user has chosen the files, and the others are scratch.
-    let keeps_all_files = has_files && (spec.sync || !keeps_files) && pod.works_in_own_dir();
+    let keeps_all_files = has_files && pod.keep().what != What::Matches && pod.works_in_own_dir();
     let file_notes = if keeps_all_files { Box::pin(keep_all_files(&core, &pod, &start)).await } else { Vec::new() };
     let mut saving = Duration::ZERO;
     let saved = if has_something_to_store(&pod, &end, has_files) {
@@ -148,7 +149,7 @@ async fn keep_all_files(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> V
     let id = start.submission.task_of.map_or(start.key.job, |task| task.array);
     let name = format!("{:.12}", id.to_string());
     let mut notes = Vec::from_iter(above::gather(pod, &name).await);
-    if !pod.spec().keeps_files() {
+    if !pod.keep().is_stored() {
         notes.extend(left_files::keep(core, pod, start.key, &name).await);
     }
     notes
@@ -157,7 +158,7 @@ async fn keep_all_files(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> V
 /// Reports how long the files of a pod have taken, right after its save.
 fn report_times(core: &Core, pod: &Pod, key: AttemptKey, saving: Duration) {
     let fetching_ms = *pod.fetching_ms.lock();
-    let has_saved = pod.spec().keeps_files() || saving >= MIN_RECORDED_SAVE;
+    let has_saved = pod.keep().is_stored() || saving >= MIN_RECORDED_SAVE;
     if pod.is_recovered || fetching_ms.is_none() && !has_saved {
         return;
     }
@@ -169,7 +170,7 @@ fn report_times(core: &Core, pod: &Pod, key: AttemptKey, saving: Duration) {
 fn has_something_to_store(pod: &Pod, end: &PodEnd, has_files: bool) -> bool {
     let spec = pod.spec();
     // A stop does not wait for a copy of the output that nobody has asked for.
-    let is_wanted = matches!(end, PodEnd::Exited(_)) || spec.keeps_files() || spec.keep_output.is_some();
+    let is_wanted = matches!(end, PodEnd::Exited(_)) || pod.keep().is_stored() || spec.keep_output.is_some();
     let has_run = pod.session.has_started() || pod.is_recovered;
     pod.rank.is_some() || has_run && is_wanted && (has_files || !pod.log.fits_into_tails())
 }
@@ -225,7 +226,7 @@ fn collect_artifacts(
             Ok(None) => {}
             Err(error) => known.lost_result = Some(error.to_string()),
         }
-        if !keeps_directory && pod.spec().keeps_files() {
+        if !keeps_directory && pod.keep().is_stored() {
             unstored::release(work_dir.path());
         }
         if !keeps_directory {
@@ -246,7 +247,7 @@ fn collect_artifacts(
 /// Blocks.
 fn can_clear_later(pod: &Pod, work_dir: &WorkDir) -> bool {
     let spec = pod.spec();
-    let may_have_many_files = spec.has_input_files() || spec.keeps_files();
+    let may_have_many_files = spec.has_input_files() || pod.keep().is_stored();
     // After the report, the next job can get the OS user of this one, and may need the space of its files.
     let has_user_of_node = spec.driver == Driver::Process && pod.sandbox.os_user().is_none();
     // The next attempt of a job with `checkpoint` puts a link at this path.

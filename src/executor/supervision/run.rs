@@ -8,6 +8,7 @@ use crate::context::Core;
 use crate::drivers::process::{self, Spawned};
 use crate::drivers::{container, handler, workers};
 use crate::files;
+use crate::files::keep::When;
 use crate::launch::hook_output;
 use crate::output::log_tail_upload;
 use crate::pod::Pod;
@@ -61,11 +62,11 @@ pub(crate) async fn run_pod(
             }
         };
         let running = async {
-            match &spec.checkpoint {
-                Some(path) => {
+            match pod.keep().when {
+                When::PathRests(path) => {
                     Box::pin(files::checkpoint_path::save_beside(&core, &pod, key, path, Box::pin(running))).await
                 }
-                None => running.await,
+                When::Told | When::Never => running.await,
             }
         };
         let report = |report: PodReport| {

@@ -15,10 +15,11 @@ use crate::caches::files::outputs::OutputCacher;
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::files::checkpoint_path::scratch;
-use crate::files::outputs::{Collected, NotStored, Occasion, SavedFiles};
 use crate::files::progress;
+use crate::files::saving::{NotStored, Occasion, SavedFiles, Saving};
 use crate::files::unstored::{self, Stage};
 use crate::pod::Pod;
+use crate::ranks;
 use flockwork_io::log::warn;
 use flockwork_model::attempt::Exit;
 use flockwork_model::file_layers::is_interruption;
@@ -70,7 +71,7 @@ pub(super) async fn store_files(
     if has_checkpoint_files(pod) && was_interrupted(pod, end) {
         core.registry.report(PodEvent::Interrupted { key });
     }
-    if matches!(end, PodEnd::Exited(_)) && pod.spec().keeps_files() {
+    if matches!(end, PodEnd::Exited(_)) && pod.keep().is_stored() {
         pod.outputs.cacher.get_or_init(|| OutputCacher::new(core, key.job));
     }
     let storing = &core.storing;
@@ -110,7 +111,7 @@ pub(super) async fn store_files(
             Err(next) => error = next,
         }
     }
-    let Some(dir) = pod.facts.cwd.get().filter(|_| pod.spec().keeps_files()) else {
+    let Some(dir) = pod.facts.cwd.get().filter(|_| pod.keep().is_stored()) else {
         abandon(core, pod, key);
         return Err(error.reason);
     };
@@ -137,7 +138,7 @@ fn abandon(core: &Core, pod: &Pod, key: AttemptKey) {
 }
 
 fn has_checkpoint_files(pod: &Pod) -> bool {
-    pod.session.has_sent_checkpoint() && pod.spec().keeps_files()
+    pod.session.has_sent_checkpoint() && pod.keep().is_stored()
 }
 
 fn was_interrupted(pod: &Pod, end: &PodEnd) -> bool {
@@ -174,8 +175,7 @@ async fn try_to_store(
     bytes: &Arc<AtomicU64>,
 ) -> Result<SavedFiles, NotStored> {
     let Some(store) = core.files.get() else { return Ok(SavedFiles::default()) };
-    let cluster = core.cluster.get();
-    if let Some(cluster) = cluster.filter(|_| pod.is_recovered)
+    if let Some(cluster) = core.cluster.get().filter(|_| pod.is_recovered)
         && cluster.read_job(key.job).await?.is_final()
     {
         return Err(NotStored::lasting("the job became final while this node was away"));
@@ -185,21 +185,16 @@ async fn try_to_store(
     let others_may_have_files = pod.continues || pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
     let expects_all = *end == PodEnd::Exited(Exit::Code(0)) && !others_may_have_files;
     let occasion = Occasion::AtEnd { expects_all, keeps_inputs: may_lead_to_success(pod, end) };
-    let storing = async {
-        foreign_files::open_outputs(core, pod).await?;
-        let mut collected = Collected::of_pod(&*store, pod, occasion, purpose).await?;
-        collected.add_result_and_log(&*store, pod).await?;
-        if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
-            rank.add_left_files(&mut collected, &**cluster).await?;
-            scratch::mark_files_of_rank(pod, &mut collected.contents.tree).await;
-        }
-        if collected.contents.tree.entries() == 0 && !has_checkpoint_files(pod) {
-            return Ok(SavedFiles { directory: None, notes: collected.notes });
-        }
-        collected.store(&*store).await
-    };
-    let stored = storing.await;
-    // After a failure, the next try takes over the files of this one.
-    pod.session.check_copies(&*store);
-    stored
+    let mut saving = Saving::new(pod, store, purpose, occasion);
+    foreign_files::open_outputs(core, pod).await?;
+    saving.add_outputs().await?;
+    saving.add_result_and_log().await?;
+    if pod.rank.is_some() {
+        ranks::add_files(core, key, &mut saving).await?;
+        scratch::mark_files_of_rank(pod, &mut saving.contents.tree).await;
+    }
+    if saving.contents.tree.entries() == 0 && !has_checkpoint_files(pod) {
+        return Ok(SavedFiles { directory: None, notes: saving.notes.clone() });
+    }
+    saving.finish().await
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::{BLOCK_BYTES, FileCache, Place, bytes_on_disk};
-use crate::files::kept_trees::{Entry, Inventory, Listing};
+use crate::files::kept_trees::{Inventory, Listing};
 use flockwork_io::log::debug;
 use flockwork_io::private::{self, Access};
 use flockwork_model::file::FileRef;
@@ -47,14 +47,10 @@ fn size_of_inputs(inputs: &BTreeMap<String, FileRef>) -> u64 {
 }
 
 fn bytes_of(listing: &Listing) -> u64 {
-    let bytes = |entry: &Entry| match entry {
-        Entry::Directory => BLOCK_BYTES,
-        Entry::Copy { version, .. } => bytes_on_disk(version.stamp().size()),
-        Entry::Link { .. } => 0,
-    };
-    let Inventory { entries, linked } = &listing.inventory;
-    let of_linked = linked.values().map(|tree| tree.directory_count() as u64 * BLOCK_BYTES);
-    entries.values().map(bytes).chain(of_linked).sum()
+    let Inventory { index, linked } = &listing.inventory;
+    let directories = index.directories.len() + linked.values().map(|tree| tree.index.directories.len()).sum::<usize>();
+    let copies = index.files.values().filter(|entry| entry.content.is_some());
+    directories as u64 * BLOCK_BYTES + copies.map(|entry| bytes_on_disk(entry.size())).sum::<u64>()
 }
 
 /// Tidies a tree, or deletes it after any doubt. Blocks.

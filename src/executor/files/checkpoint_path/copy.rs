@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,17 +16,17 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio_util::io::StreamReader;
 
 use super::Obstacle;
-use super::listing::{Entry, Listing, Moment, Place};
+use super::listing::{Moment, Place, Version};
 use super::writers::Writers;
 use crate::files::access::with_rights_of;
-use crate::files::changes::id_of;
-use crate::files::outputs::{STAMP_TICK, USUAL_MODE, check_size};
+use crate::files::saving::{StoredFile, StoredFiles, add_entries, check_size};
 use crate::files::window::Window;
 use crate::files::{FileReader, FileStore, MAX_PARALLEL_FILES};
+use flockwork_io::file_version::STAMP_TICK;
+use flockwork_io::index::{Change, Entry, begins_with, reference_of};
 use flockwork_io::machine::DiskSpace;
 use flockwork_io::private;
-use flockwork_model::file::{DELETED_FILE, FileRef, PIECE_BYTES};
-use flockwork_model::id::ObjectId;
+use flockwork_model::file::{FileRef, PIECE_BYTES};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::RequestError;
 use flockwork_model::stored::Contents;
@@ -36,9 +36,6 @@ const BLOCK_BYTES: u64 = 4 << 10;
 
 /// The free space is measured again after so many bytes, because jobs and other copies fill the same disk.
 const STEP_BYTES: u64 = 64 << 20;
-
-/// The files of the last save. A file that was mapped into memory has no entry, because it can change without a sign.
-pub(super) type StoredFiles = BTreeMap<String, (Option<Entry>, FileRef)>;
 
 /// Where the copy of one file lies.
 struct Part {
@@ -55,6 +52,7 @@ struct Part {
 pub(super) struct LocalCopy {
     bytes: Arc<File>,
     parts: BTreeMap<String, Part>,
+    /// The files of the last save.
     stored: Arc<StoredFiles>,
     /// The files that have grown during their copy. They count only if their earlier bytes have stayed.
     grown: BTreeSet<String>,
@@ -85,7 +83,7 @@ impl LocalCopy {
     pub(super) fn copy(&mut self, place: &Place, moment: &Moment, writers: &Writers) -> Result<(), Obstacle> {
         self.is_spoiled = false;
         let changed = moment.files().filter(|(name, entry)| !self.is_stored(name, entry));
-        let needed: u64 = changed.map(|(_, entry)| entry.stamp.size()).sum();
+        let needed: u64 = changed.map(|(_, entry)| entry.size()).sum();
         check_space(place, needed.saturating_mul(2).saturating_sub(self.bytes.metadata()?.len()))?;
         // After this pause, each further write gives a file another stamp.
         std::thread::sleep(STAMP_TICK);
@@ -98,7 +96,7 @@ impl LocalCopy {
             }
             let ranges = match part {
                 Some(part) if part.entry == *entry => Ok(Some(part.ranges)),
-                Some(part) if part.is_log && entry.is_longer_than(&part.entry) => {
+                Some(part) if part.is_log && entry.change_since(&part.entry) == Change::Grown => {
                     self.grown.insert(name.clone());
                     self.append(place, name, entry, part.ranges)
                 }
@@ -108,7 +106,7 @@ impl LocalCopy {
                 Ok(Some(ranges)) => {
                     self.parts.insert(name.clone(), Part { entry: *entry, ranges, is_mapped, is_log: false });
                 }
-                Ok(None) if moment.version.listing.files.contains_key(name) => {
+                Ok(None) if moment.version.index.files.contains_key(name) => {
                     return Err(Obstacle::Other(format!("`{name}` does not belong to the job")));
                 }
                 Ok(None) => _ = self.foreign.insert(name.clone()),
@@ -121,7 +119,7 @@ impl LocalCopy {
     }
 
     fn is_stored(&self, name: &str, entry: &Entry) -> bool {
-        self.stored.get(name).is_some_and(|(stored, _)| *stored == Some(*entry))
+        self.stored.get(name).is_some_and(|stored| stored.is_settled && stored.entry == *entry)
     }
 
     /// Copies the bytes of a file that `ranges` lack. The error is `NotFound` if this state of the file is gone.
@@ -132,11 +130,10 @@ impl LocalCopy {
         entry: &Entry,
         mut ranges: Vec<Range<u64>>,
     ) -> io::Result<Option<Vec<Range<u64>>>> {
-        let Some(mut file) = place.open(name, entry.links)? else { return Ok(None) };
-        let found = file.metadata()?;
-        check_size(&found)?;
+        let Some((mut file, found)) = place.own.open(name)? else { return Ok(None) };
+        check_size(found.size())?;
         let known: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-        let length = entry.stamp.size() - known;
+        let length = entry.size() - known;
         let mut bytes = &*self.bytes;
         let alignment = if length > PIECE_BYTES as u64 { BLOCK_BYTES } else { 1 };
         let start = bytes.seek(SeekFrom::Start(self.bytes.metadata()?.len().next_multiple_of(alignment)))?;
@@ -144,7 +141,7 @@ impl LocalCopy {
         let mut rest = file.take(length);
         while rest.limit() > 0 {
             check_space(place, rest.limit())?;
-            if found.ino() != entry.stamp.inode() || io::copy(&mut rest.by_ref().take(STEP_BYTES), &mut bytes)? == 0 {
+            if found.inode() != entry.inode() || io::copy(&mut rest.by_ref().take(STEP_BYTES), &mut bytes)? == 0 {
                 return Err(ErrorKind::NotFound.into());
             }
         }
@@ -156,18 +153,18 @@ impl LocalCopy {
     pub(super) fn compare(&mut self, moment: &Moment, later: &Moment) {
         let (before, after) = (&moment.kept, &later.kept);
         self.is_spoiled |= moment.version != later.version || before.links != after.links;
-        self.is_spoiled |= before.deleted != after.deleted || moment.may_miss_files;
+        self.is_spoiled |= moment.deleted != later.deleted || moment.may_miss_files;
         for (name, entry) in &before.files {
-            match after.files.get(name) {
-                Some(now) if now == entry => {}
-                Some(now) if now.is_longer_than(entry) => _ = self.grown.insert(name.clone()),
-                Some(_) | None => self.is_spoiled = true,
+            match after.files.get(name).map(|now| now.change_since(entry)) {
+                Some(Change::None | Change::Doubtful) => {}
+                Some(Change::Grown) => _ = self.grown.insert(name.clone()),
+                Some(Change::Other) | None => self.is_spoiled = true,
             }
         }
         // A new file comes after the moment, unless the moment has a later write to another file.
-        let newest = moment.files().map(|(_, entry)| entry.modified).max().unwrap_or_default();
+        let newest = moment.files().map(|(_, entry)| entry.modified()).max().unwrap_or_default();
         self.is_spoiled |=
-            after.files.iter().any(|(name, now)| !before.files.contains_key(name) && now.modified <= newest);
+            after.files.iter().any(|(name, now)| !before.files.contains_key(name) && now.modified() <= newest);
     }
 
     /// Whether a write may be under way that only a pause reveals.
@@ -175,30 +172,30 @@ impl LocalCopy {
     /// `open` empties a large file long before its descriptor shows in `/proc`, but a process stops only after the call.
     pub(super) fn may_hide_write(&self, moment: &Moment) -> bool {
         self.parts.iter().any(|(name, part)| {
-            let had_content = self.stored.get(name).is_some_and(|(_, file)| file.size > 0);
-            let is_emptied = part.entry.stamp.size() == 0 && (had_content || *name == moment.version.root);
+            let had_content = self.stored.get(name).is_some_and(|stored| stored.file.size > 0);
+            let is_emptied = part.entry.size() == 0 && (had_content || *name == moment.version.root);
             part.is_mapped || is_emptied
         })
     }
 
     /// Checks that the files which have grown still begin with their copies. The job may run meanwhile. Blocks.
-    pub(super) fn check_grown(&mut self, place: &Place, moment: &Moment) {
-        let grown = std::mem::take(&mut self.grown);
-        for (name, entry) in moment.files().filter(|(name, _)| grown.contains(*name) && !self.foreign.contains(*name)) {
-            let copied = match self.parts.get(name) {
+    pub(super) fn check_grown(mut self, place: &Place) -> Self {
+        for name in &std::mem::take(&mut self.grown) - &self.foreign {
+            let copied = match self.parts.get(&name) {
                 Some(part) => {
                     let ranges = part.ranges.clone();
-                    id_of(PartReader { bytes: &self.bytes, ranges }, entry.stamp.size()).ok()
+                    reference_of(PartReader { bytes: &self.bytes, ranges }, part.entry.size()).ok()
                 }
-                None => self.stored.get(name).map(|(_, file)| file.id),
+                None => self.stored.get(&name).map(|stored| stored.file),
             };
-            if !copied.is_some_and(|id| begins_with(place, name, entry, id)) {
-                self.parts.remove(name);
+            if !copied.is_some_and(|copied| has_only_grown(place, &name, copied)) {
+                self.parts.remove(&name);
                 self.is_spoiled = true;
-            } else if let Some(part) = self.parts.get_mut(name) {
+            } else if let Some(part) = self.parts.get_mut(&name) {
                 part.is_log = true;
             }
         }
+        self
     }
 
     /// Stores the files of the path in `of_path`, and the others in `of_others`. Returns all files of the moment.
@@ -212,7 +209,7 @@ impl LocalCopy {
         let mut stored = StoredFiles::new();
         let mut storing = Vec::new();
         for (name, _) in moment.files() {
-            let store = if moment.version.listing.files.contains_key(name) { of_path } else { of_others };
+            let store = if moment.version.index.files.contains_key(name) { of_path } else { of_others };
             match self.parts.get(name) {
                 Some(part) => storing.push(self.store_part(store, name, part, window.clone())),
                 None => stored.extend(self.stored.get(name).map(|file| (name.clone(), *file))),
@@ -229,13 +226,14 @@ impl LocalCopy {
         name: &str,
         part: &Part,
         window: Window<2>,
-    ) -> Result<(String, (Option<Entry>, FileRef)), RequestError> {
-        let _room = window.enter(part.entry.stamp.size()).await;
+    ) -> Result<(String, StoredFile), RequestError> {
+        let _room = window.enter(part.entry.size()).await;
         let file = match self.stored.get(name) {
-            Some((_, earlier)) => store.store_changes(self.reader(part), *earlier).await?,
+            Some(earlier) => store.store_changes(self.reader(part), earlier.file).await?,
             None => store.store(self.reader(part)).await?,
         };
-        Ok((name.to_owned(), ((!part.is_mapped).then_some(part.entry), file)))
+        // A file that is mapped into memory can change without a sign.
+        Ok((name.to_owned(), StoredFile { entry: part.entry, file, is_settled: !part.is_mapped, kept_at: None }))
     }
 
     fn reader(&self, part: &Part) -> FileReader {
@@ -279,56 +277,22 @@ impl Read for PartReader<'_> {
     }
 }
 
-/// Whether the file still begins with the content `id`, which it had in the state `entry`. Blocks.
-pub(super) fn begins_with(place: &Place, name: &str, entry: &Entry, id: ObjectId) -> bool {
-    let file = place.open(name, entry.links).ok().flatten();
-    file.is_some_and(|file| id_of(file, entry.stamp.size()).is_ok_and(|found| found == id))
+/// Whether the file still begins with its `earlier` content. Blocks.
+pub(super) fn has_only_grown(place: &Place, name: &str, earlier: FileRef) -> bool {
+    place.own.open(name).ok().flatten().is_some_and(|(file, _)| begins_with(file, earlier.size, earlier.id))
 }
 
 /// Stores the file or directory to which the path leads. That is what `fetch --checkpoint` gives.
 pub(super) async fn store_root(
     store: &dyn FileStore,
-    moment: &Moment,
+    version: &Version,
     files: &StoredFiles,
 ) -> Result<StoredCheckpoint, RequestError> {
-    let version = &moment.version;
     let mut contents = Contents::default();
     let prefix = if version.is_directory() { format!("{}/", version.root) } else { String::new() };
-    add_entries(&mut contents, &version.listing, &prefix, files);
+    add_entries(&mut contents, &version.index, &prefix, files);
     match contents.tree.files.get(&version.root) {
         Some(content) if !version.is_directory() => Ok(StoredCheckpoint { content: *content, is_directory: false }),
         Some(_) | None => Ok(StoredCheckpoint { content: store.store_contents(&contents).await?, is_directory: true }),
     }
-}
-
-/// Describes the directory that the next attempt gets beside the root of the path.
-pub(super) async fn directory_of(
-    store: &dyn FileStore,
-    moment: &Moment,
-    files: &StoredFiles,
-) -> Result<Contents, RequestError> {
-    let mut contents = Contents::default();
-    add_entries(&mut contents, &moment.kept, "", files);
-    if moment.version.exceeds_root {
-        add_entries(&mut contents, &moment.version.listing, "", files);
-    }
-    if !moment.kept.deleted.is_empty() {
-        let list = store.store(Box::new(io::Cursor::new(moment.kept.deleted.join("\0")))).await?;
-        contents.tree.add_file(DELETED_FILE.to_owned(), list, USUAL_MODE);
-    }
-    Ok(contents)
-}
-
-/// Adds the entries below `prefix`, without that part of their paths.
-fn add_entries(contents: &mut Contents, listing: &Listing, prefix: &str, files: &StoredFiles) {
-    let inner = |name: &String| name.strip_prefix(prefix).map(str::to_owned);
-    for (name, entry) in &listing.files {
-        if let (Some(name), Some((_, file))) = (inner(name), files.get(name)) {
-            contents.times.insert(name.clone(), entry.modified);
-            contents.tree.add_file(name, *file, entry.mode);
-        }
-    }
-    let links = listing.links.iter().filter_map(|(name, target)| Some((inner(name)?, target.clone())));
-    contents.tree.attributes.links.extend(links);
-    contents.tree.add_directories(listing.directories.iter().filter_map(|(name, mode)| Some((inner(name)?, *mode))));
 }

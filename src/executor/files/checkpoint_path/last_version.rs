@@ -6,7 +6,8 @@
 use rustix::process::Signal;
 
 use super::listing::Version;
-use super::{Obstacle, Saver, is_much_smaller};
+use super::watch::is_much_smaller;
+use super::{Obstacle, Phase, Saver};
 use flockwork_model::attempt::Exit;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodEnd;
@@ -35,7 +36,7 @@ impl Saver<'_> {
     /// Whether the version that the job has left is whole. It is if its writer was not killed.
     fn counts(&self, version: &Version, end: &PodEnd) -> bool {
         let saved = self.saved();
-        if Some(version) == self.state.finished.as_ref() || version.is_atomic(saved) {
+        if Some(version) == self.watch.finished.as_ref() || version.is_atomic(saved) {
             return true;
         }
         if self.was_killed(end) {
@@ -45,7 +46,7 @@ impl Saver<'_> {
         if let Some((writers, at)) = self.pod.checkpoint_path.at_sigterm.get() {
             // A handler that exits at once also leaves half a file.
             let is_smaller = saved.is_some_and(|saved| version.size() < saved.size());
-            let mut open = version.listing.files.iter().filter_map(|(name, entry)| writers.of(name, entry));
+            let mut open = version.index.files.iter().filter_map(|(name, entry)| writers.of(name, entry));
             let may_lack_files = version.is_directory() && writers.has_victim_of_sigterm && version.modified() <= *at;
             if open.any(|writer| !writer.survives_sigterm || is_smaller) || may_lack_files && !has_chosen_end {
                 return false;
@@ -54,8 +55,8 @@ impl Saver<'_> {
         has_chosen_end |= *end == PodEnd::Exited(Exit::Code(0));
         // An exception closes the file too, and a script can hide the death of its child.
         let has_shrunk = saved.is_some_and(|saved| is_much_smaller(version.size(), saved.size()));
-        let (changed, rewritten) = (version.changes_since(saved), &self.state.rewritten);
-        let is_old = |name: &String| version.listing.files.contains_key(name) && !changed.contains(name);
+        let (changed, rewritten) = (version.changes_since(saved), &self.last.rewritten);
+        let is_old = |name: &String| version.index.files.contains_key(name) && !changed.contains(name);
         let is_mixed = !changed.is_disjoint(rewritten) && rewritten.iter().any(is_old);
         has_chosen_end || !(has_shrunk || is_mixed)
     }
@@ -63,8 +64,11 @@ impl Saver<'_> {
     /// Saves the newest version that counts, after the processes have ended.
     pub(super) async fn save_last(&mut self, end: &PodEnd) {
         let pod = self.pod;
-        self.state.has_ended = true;
-        self.state.spoiled = None;
+        self.has_ended = true;
+        if matches!(self.phase, Phase::Spoiled { .. }) {
+            // Its space is needed for the last copy.
+            self.phase = Phase::Watching;
+        }
         let outcome = loop {
             let captured = self.capture_last(end).await;
             match self.send().await.and(captured) {
@@ -75,7 +79,7 @@ impl Saver<'_> {
         let is_success = *end == PodEnd::Exited(Exit::Code(0));
         let text = match outcome {
             Ok(()) | Err(Obstacle::Missing) => {
-                self.state.warning.take().filter(|_| is_success && !pod.session.has_sent_checkpoint())
+                self.schedule.warning.take().filter(|_| is_success && !pod.session.has_sent_checkpoint())
             }
             Err(Obstacle::Known) => {
                 let kept = if self.saved().is_some() { ", so the one before stays the checkpoint" } else { "" };
@@ -91,7 +95,7 @@ impl Saver<'_> {
     /// Whether a job that has ended at SIGTERM has deleted a file of the last save, as `make` does with a partial target.
     async fn has_cleaned_up(&self, end: &PodEnd) -> bool {
         let has_stopped_itself = self.pod.checkpoint_path.at_sigterm.get().is_some() && !self.was_killed(end);
-        let (Some(saved), Ok(place), true) = (&self.state.saved, self.place(), has_stopped_itself) else {
+        let (Some(saved), Ok(place), true) = (&self.last.moment, self.place(), has_stopped_itself) else {
             return false;
         };
         let now = place.moment(self.pod).await;
@@ -106,14 +110,15 @@ impl Saver<'_> {
         let has_requeued = pod.session.has_requeued.get().is_some();
         let goes_on = has_requeued || has_exited_well && pod.spec().restart;
         let is_saved = Some(&version) == self.saved();
-        let is_behind = !has_exited_well && self.state.lacks_companions;
+        let is_behind = !has_exited_well && self.last.lacks_companions;
         if is_saved && !goes_on && !is_behind && !self.has_cleaned_up(end).await {
             return Ok(());
         }
         // A short job returns the path with its other files, and has no older checkpoint that `fetch` could give.
-        if has_exited_well && !goes_on && !pod.session.has_sent_checkpoint() && self.state.unsent.is_none() {
+        if has_exited_well && !goes_on && !pod.session.has_sent_checkpoint() && !matches!(self.phase, Phase::Unsent(..))
+        {
             let kept = place.moment(pod).await?.kept;
-            if self.saved().is_none() && version.listing.files.keys().all(|name| kept.files.contains_key(name)) {
+            if self.saved().is_none() && version.index.files.keys().all(|name| kept.files.contains_key(name)) {
                 return Ok(());
             }
         }
@@ -121,20 +126,25 @@ impl Saver<'_> {
             return Err(Obstacle::Known);
         }
         // If the end has hit a companion of this version, the earlier save is the better one.
-        let last_seen = std::mem::take(&mut self.state.writers);
+        let last_seen = std::mem::take(&mut self.watch.writers);
         if self.saved().is_some() && !has_requeued {
             match pod.checkpoint_path.at_sigterm.get() {
                 Some((writers, at)) if version.modified() <= *at => {
-                    self.state.writers = writers.clone();
-                    self.state.writers.files.retain(|_, writer| !writer.survives_sigterm);
+                    self.watch.writers = writers.clone();
+                    self.watch.writers.files.retain(|_, writer| !writer.survives_sigterm);
                 }
-                None if self.was_killed(end) && Some(&version) == self.state.seen.as_ref() => {
-                    self.state.writers = last_seen;
+                None if self.was_killed(end) && Some(&version) == self.watch.seen.as_ref() => {
+                    self.watch.writers = last_seen;
                 }
                 Some(_) | None => {}
             }
         }
-        self.state.unsent = Some(self.capture().await?);
+        // No process is left, so a first try is enough. If it fails, an earlier copy is still sent.
+        let earlier = std::mem::take(&mut self.phase);
+        let captured = self.capture().await;
+        self.phase = earlier;
+        let (moment, copy) = captured?;
+        self.phase = Phase::Unsent(moment, copy);
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! `Saver` stores the directory of a job with `--checkpoint` at one moment, whenever the program has finished that path.
 //!
 //! - A save has the path, the other files that the job has written, and its deletions. The next attempt starts with them.
+//! - The [`watch`] says when the path is finished. A save then passes through each [`Phase`].
 //! - If the [`scratch`] files prevent a save, it is made without them.
 //! - The first try copies while the job runs. If a write spoils it, the job rests during the second one.
 //! - A copy is sent when the job has outlived it by [`SURVIVAL_TIME`], because a killed writer also closes its file.
@@ -12,9 +13,10 @@ mod last_version;
 mod listing;
 mod restore;
 pub(crate) mod scratch;
+mod watch;
 mod writers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -24,18 +26,21 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::copy::{LocalCopy, StoredFiles};
-use self::listing::{Entry, Moment, Place, Version};
-use self::writers::{FileKey, Pause, Writers, key_of};
+use self::copy::LocalCopy;
+use self::listing::{Moment, Place, Version};
+use self::watch::Watch;
+use self::writers::{Pause, Writers};
 use super::FileStore;
 use super::access::with_rights_of;
-use super::outputs::{Collected, NotStored, USUAL_MODE};
+use super::saving::{NotStored, Occasion, Saving, StoredFiles, add_entries};
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::pod::Pod;
+use crate::ranks;
 use crate::reaping::pod_marker::PodMarker;
 use crate::reaping::pod_processes::{PodProcesses, SEARCH_TIMEOUT};
 use flockwork_io::clock;
+use flockwork_io::index::{Change, Entry};
 use flockwork_model::file::{FileRef, RESULT_FILE};
 use flockwork_model::id::AttemptKey;
 use flockwork_model::notes::NoteKind;
@@ -43,14 +48,11 @@ use flockwork_model::pod::{PodEnd, PodEvent};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::spec::Driver;
 use flockwork_model::stored::{Purpose, Save};
-use flockwork_model::tunnel::FilesFor;
 
 pub(super) use restore::{note_first_version, parts_to_fetch, restore};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const SURVIVAL_TIME: Duration = Duration::from_secs(1);
-/// How long a directory must stay the same, because programs write its files one after the other.
-const QUIET_TIME: Duration = Duration::from_secs(3);
 /// How long a much smaller version must stay so, because a job can outlive its writer, or write in pieces.
 const DOUBT_TIME: Duration = Duration::from_secs(30);
 /// How long the program may take for the files that belong to a version, such as `best.pt` after `last.pt`.
@@ -122,6 +124,8 @@ pub(crate) struct CheckpointPath {
     at_sigterm: OnceLock<(Writers, i64)>,
     /// A file that was written to the directory of an earlier attempt.
     stray_file: OnceLock<PathBuf>,
+    /// The lock that each [`Pause`] holds.
+    pause_turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl CheckpointPath {
@@ -166,11 +170,12 @@ pub(crate) async fn save_beside(
     if is_follower(pod) {
         return running.await;
     }
-    let mut saver = Saver { core, pod, key, path, changed_at: Instant::now(), state: State::default() };
+    let (watch, last, schedule) = Default::default();
+    let mut saver = Saver { core, pod, key, path, watch, phase: Phase::Watching, last, schedule, has_ended: false };
     let end = tokio::select! {
         biased;
         end = running => end,
-        never = saver.watch() => never,
+        never = saver.run() => never,
     };
     if pod.session.has_started() {
         core.storing.closed.run_until_cancelled(core.storing.first_tries.track_future(saver.save_last(&end))).await;
@@ -183,60 +188,57 @@ struct Saver<'a> {
     pod: &'a Pod,
     key: AttemptKey,
     path: &'a str,
-    /// When a look has last found the path changed.
-    changed_at: Instant,
-    state: State,
+    watch: Watch,
+    phase: Phase,
+    last: LastSave,
+    schedule: Schedule,
+    has_ended: bool,
 }
 
+/// How far the next save has come.
 #[derive(Default)]
-struct State {
-    /// The moment that the cluster has, and its files.
-    saved: Option<Moment>,
+enum Phase {
+    #[default]
+    Watching,
+    /// A write has spoiled the first try, which took the time `work`. The second one brings its copy up to date.
+    Spoiled { copy: LocalCopy, work: Duration },
+    /// A copy counts, and the cluster does not have it yet.
+    Unsent(Moment, LocalCopy),
+}
+
+/// What the cluster has of this attempt.
+#[derive(Default)]
+struct LastSave {
+    moment: Option<Moment>,
     files: Arc<StoredFiles>,
     /// The files of the path that were new in that save.
     rewritten: BTreeSet<String>,
     /// Whether files that belong to the saved version have come after its save.
     lacks_companions: bool,
-    /// The version at the last look, and since when it is closed.
-    seen: Option<Version>,
-    closed_since: Option<Instant>,
-    /// When the last finished look has begun.
-    looked_at: Option<Instant>,
-    /// The same for the last look before `seen` appeared. On a busy machine, that is seconds before `changed_at`.
-    unchanged_at: Option<Instant>,
-    /// The newest version that has counted while the job ran. Its copy may still wait for `next_save_at`.
-    finished: Option<Version>,
-    /// The size of a much smaller version, and since when the path has about that size.
-    doubted: Option<(u64, Instant)>,
-    writers: Writers,
-    /// Since when each of these files is open without having shrunk.
-    open_since: BTreeMap<FileKey, Instant>,
+}
+
+/// What delays the next save, and what the user has heard of that.
+#[derive(Default)]
+struct Schedule {
+    next_save_at: Option<Instant>,
+    has_failed_save: bool,
     /// Since when the save waits for open files beside the path.
     held_since: Option<Instant>,
-    /// The copy of a first try that a write has spoiled.
-    spoiled: Option<LocalCopy>,
-    /// A copy that counts, until the cluster has it.
-    unsent: Option<(Moment, LocalCopy)>,
-    /// The time that the tries of the present save have taken.
-    work: Duration,
-    next_save_at: Option<Instant>,
-    next_review_at: Option<Instant>,
     /// When the scratch files may last have prevented a save, while the saves leave them out.
     omitted_at: Option<Instant>,
-    /// The lock that each [`Pause`] holds.
-    pause_turn: Arc<tokio::sync::Mutex<()>>,
-    has_failed_save: bool,
-    has_ended: bool,
     obstructed_since: Option<Instant>,
     warning: Option<String>,
 }
 
-fn is_much_smaller(size: u64, other: u64) -> bool {
-    size < other - other / 10
+impl LastSave {
+    /// The version that the next attempt would get.
+    fn version<'a>(&'a self, pod: &'a Pod) -> Option<&'a Version> {
+        self.moment.as_ref().map(|moment| &moment.version).or(pod.checkpoint_path.restored.get())
+    }
 }
 
 impl Saver<'_> {
-    async fn watch(&mut self) -> ! {
+    async fn run(&mut self) -> ! {
         let pod = self.pod;
         let stopping = pod.session.stopping.run_until_cancelled(self.keep_saving());
         pod.checkpoint_path.exited.run_until_cancelled(stopping).await;
@@ -252,7 +254,7 @@ impl Saver<'_> {
             }
             let begun = Instant::now();
             let is_due = self.is_due().await;
-            self.state.looked_at = Some(begun);
+            self.watch.looked_at = Some(begun);
             wait = (begun.elapsed() * WAIT_FACTOR).clamp(LOOK_INTERVAL, DOUBT_TIME);
             let outcome = if matches!(is_due, Ok(true)) { self.save().await } else { is_due.map(drop) };
             match outcome {
@@ -263,18 +265,18 @@ impl Saver<'_> {
     }
 
     fn saved(&self) -> Option<&Version> {
-        self.state.saved.as_ref().map(|moment| &moment.version).or(self.pod.checkpoint_path.restored.get())
+        self.last.version(self.pod)
     }
 
     fn place(&self) -> Result<Place, Obstacle> {
         let mut place = Place::new(self.pod, self.pod.work_dir_path().ok_or(Obstacle::Missing)?, self.path);
-        place.omits_scratch = self.state.omitted_at.is_some();
+        place.omits_scratch = self.schedule.omitted_at.is_some();
         Ok(place)
     }
 
     /// Lets the next saves leave out the scratch files. Returns `false` if they do so already.
     fn omit_scratch(&mut self) -> bool {
-        self.state.omitted_at.replace(Instant::now()).is_none()
+        self.schedule.omitted_at.replace(Instant::now()).is_none()
     }
 
     /// Whether the program seems to have finished something that is not saved yet.
@@ -288,127 +290,68 @@ impl Saver<'_> {
         };
         if Some(&version) == self.saved() {
             if self.review().await {
-                self.state.lacks_companions = self.has_new_companions().await.unwrap_or(true);
+                self.last.lacks_companions = self.has_new_companions().await.unwrap_or(true);
             }
-            return Ok(self.state.lacks_companions);
+            return Ok(self.last.lacks_companions);
         }
-        self.check_version(version, false).await.map(|()| true)
+        self.check_version(&version, false).await.map(|()| true)
     }
 
     /// Looks at the open files now and then, to learn which are logs. Returns whether to look for companions too.
     async fn review(&mut self) -> bool {
-        let (now, age) = (Instant::now(), self.changed_at.elapsed());
-        if self.state.next_review_at > Some(now) {
-            return false;
-        }
-        self.state.next_review_at = Some(now + age.clamp(SURVIVAL_TIME, COMPANION_TIME));
-        self.update_writers().await;
-        age < COMPANION_TIME && !self.state.lacks_companions
+        let Some(age) = self.watch.poll_review() else { return false };
+        self.watch.handle_writers(find_writers(self.core, self.pod, self.key).await);
+        age < COMPANION_TIME && !self.last.lacks_companions
     }
 
     /// Whether the job has done more than append to its logs since the last save.
     async fn has_new_companions(&self) -> Result<bool, Obstacle> {
-        let Some(saved) = &self.state.saved else { return Ok(false) };
+        let Some(Moment { kept: before, .. }) = &self.last.moment else { return Ok(false) };
         let place = self.place()?;
-        let (before, now) = (&saved.kept, place.moment(self.pod).await?.kept);
+        let now = place.moment(self.pod).await?.kept;
         if !before.files.keys().eq(now.files.keys()) || before.links != now.links {
             return Ok(true);
         }
         let mut grown = Vec::new();
-        for ((name, earlier), entry) in before.files.iter().zip(now.files.values()) {
-            if entry != earlier && !entry.is_longer_than(earlier) {
-                return Ok(true);
-            }
-            if entry != earlier && !self.is_log(name, entry) {
-                grown.extend(self.state.files.get(name).map(|(_, file)| (name.clone(), *earlier, file.id)));
+        for ((name, entry), earlier) in now.files.into_iter().zip(before.files.values()) {
+            match entry.change_since(earlier) {
+                Change::Other => return Ok(true),
+                Change::Grown if !self.watch.is_log(&name, &entry) => {
+                    grown.extend(self.last.files.get(&name).map(|stored| (name, stored.file)));
+                }
+                Change::None | Change::Doubtful | Change::Grown => {}
             }
         }
-        let is_rewritten = move |place: &Place| {
-            Ok(grown.iter().any(|(name, earlier, id)| !copy::begins_with(place, name, earlier, *id)))
-        };
+        let is_rewritten =
+            move |place: &Place| Ok(grown.iter().any(|(name, earlier)| !copy::has_only_grown(place, name, *earlier)));
         place.with_job_rights(is_rewritten).await
     }
 
-    async fn update_writers(&mut self) {
-        let writers = find_writers(self.core, self.pod, self.key).await;
-        let state = &mut self.state;
-        let size_in = |writers: &Writers, key: &FileKey| writers.files.get(key).map(|writer| writer.size);
-        state.open_since.retain(|key, _| size_in(&writers, key) >= size_in(&state.writers, key));
-        for key in writers.files.keys() {
-            state.open_since.entry(key.clone()).or_insert_with(Instant::now);
-        }
-        state.writers = writers;
-    }
-
-    /// A heuristic: a log is open for appending, or has been open since well before the path has changed.
-    fn is_log(&self, name: &str, entry: &Entry) -> bool {
-        let since = self.state.open_since.get(&key_of(name, entry.stamp.inode()));
-        let is_old =
-            since.is_some_and(|at| Some(*at + SURVIVAL_TIME) < self.state.unchanged_at && at.elapsed() >= QUIET_TIME);
-        is_old || self.state.writers.of(name, entry).is_some_and(|writer| writer.appends)
-    }
-
     /// Checks that the program has finished a version, which must have been listed before this call.
-    async fn check_version(&mut self, version: Version, needs_writers: bool) -> Result<(), Obstacle> {
-        if Some(&version) != self.state.seen.as_ref() {
-            self.state.seen = Some(version.clone());
-            self.state.closed_since = None;
-            self.state.next_review_at = None;
-            self.state.unchanged_at = self.state.looked_at;
-            self.changed_at = Instant::now();
+    async fn check_version(&mut self, version: &Version, needs_writers: bool) -> Result<(), Obstacle> {
+        let may_be_open = self.watch.handle_version(version);
+        if needs_writers || may_be_open {
+            self.watch.handle_writers(find_writers(self.core, self.pod, self.key).await);
         }
-        if needs_writers || self.state.closed_since.is_none() {
-            self.update_writers().await;
-        }
-        for (name, entry) in &version.listing.files {
-            if self.state.writers.of(name, entry).is_some() {
-                self.state.closed_since = None;
-                return Err(Obstacle::Open(name.clone()));
-            }
-        }
-        let age = self.state.closed_since.get_or_insert_with(Instant::now).elapsed();
-        let needs_rest =
-            version.may_lack_files() || self.state.writers.is_incomplete && !version.is_atomic(self.saved());
-        if needs_rest && age < QUIET_TIME {
-            return Err(Obstacle::Changing);
-        }
-        if self.is_in_doubt(&version) {
-            return Err(Obstacle::Known);
-        }
-        // An empty file may be in the middle of its `open`.
-        if age >= SURVIVAL_TIME && version.size() > 0 {
-            self.state.finished = Some(version);
-        }
-        Ok(())
-    }
-
-    fn is_in_doubt(&mut self, version: &Version) -> bool {
-        let size = version.size();
-        let last = self.state.finished.as_ref().or(self.saved());
-        if version.is_atomic(last) || !last.is_some_and(|last| is_much_smaller(size, last.size())) {
-            self.state.doubted = None;
-            return false;
-        }
-        self.state.doubted.take_if(|(earlier, _)| is_much_smaller(*earlier, size) || is_much_smaller(size, *earlier));
-        self.state.doubted.get_or_insert_with(|| (size, Instant::now())).1.elapsed() < DOUBT_TIME
+        self.watch.check(version, self.last.version(self.pod))
     }
 
     /// Lists the directory, unless the program is still writing the path or a file that belongs to it.
     async fn finished_moment(&mut self, place: &Place) -> Result<Moment, Obstacle> {
         // A file that is completed and closed right after the listing has no writer any more, and would pass for a grown log.
-        let before_listing = self.state.writers.clone();
+        let before_listing = self.watch.writers.clone();
         let moment = place.moment(self.pod).await?;
-        if !self.state.has_ended {
-            self.check_version(moment.version.clone(), true).await?;
+        if !self.has_ended {
+            self.check_version(&moment.version, true).await?;
         }
         let is_unfinished = |(name, entry): &(&String, &Entry)| {
-            let writer = self.state.writers.of(name, entry).or(before_listing.of(name, entry));
-            writer.is_some_and(|writer| !writer.appends) && !self.is_log(name, entry)
+            let writer = self.watch.writers.of(name, entry).or(before_listing.of(name, entry));
+            writer.is_some_and(|writer| !writer.appends) && !self.watch.is_log(name, entry)
         };
         let unfinished = moment.files().find(is_unfinished).map(|(name, _)| name.clone());
         match unfinished {
-            Some(name) if self.state.has_ended => Err(Obstacle::Other(format!("the end has cut `{name}` short"))),
-            Some(_) if self.state.held_since.get_or_insert_with(Instant::now).elapsed() < COMPANION_TIME => {
+            Some(name) if self.has_ended => Err(Obstacle::Other(format!("the end has cut `{name}` short"))),
+            Some(_) if self.schedule.held_since.get_or_insert_with(Instant::now).elapsed() < COMPANION_TIME => {
                 Err(Obstacle::Known)
             }
             Some(_) | None => Ok(moment),
@@ -417,11 +360,11 @@ impl Saver<'_> {
 
     async fn copy_moment(&mut self, place: &Place) -> Result<(Moment, LocalCopy), Obstacle> {
         let moment = self.finished_moment(place).await?;
-        let mut copy = match self.state.spoiled.take() {
-            Some(copy) => copy,
-            None => LocalCopy::new(place, Arc::clone(&self.state.files)).await?,
+        let mut copy = match std::mem::take(&mut self.phase) {
+            Phase::Spoiled { copy, .. } => copy,
+            Phase::Watching | Phase::Unsent(..) => LocalCopy::new(place, Arc::clone(&self.last.files)).await?,
         };
-        let writers = self.state.writers.clone();
+        let writers = self.watch.writers.clone();
         place.with_job_rights(move |place| copy.copy(place, &moment, &writers).map(|()| (moment, copy))).await
     }
 
@@ -431,18 +374,18 @@ impl Saver<'_> {
         foreign_files::open_outputs(core, pod).await.map_err(|error| Obstacle::Other(error.reason))?;
         // A terminal would show the stop, and the other ranks would take this one for lost.
         let may_pause = !pod.spec().terminal && pod.rank.is_none();
-        let is_second_try = self.state.spoiled.is_some();
-        let mut pause = None;
-        if is_second_try && may_pause && !self.state.has_ended {
+        let is_second_try = matches!(self.phase, Phase::Spoiled { .. });
+        let (begun, mut pause) = (Instant::now(), None);
+        if is_second_try && may_pause {
             match self.finished_moment(&place).await {
                 Ok(_) | Err(Obstacle::Changing) => {}
                 Err(obstacle) => return Err(obstacle),
             }
-            let turn = Arc::clone(&self.state.pause_turn).lock_owned().await;
+            let turn = Arc::clone(&pod.checkpoint_path.pause_turn).lock_owned().await;
             let (mut processes, gate) = (processes_of(core, pod, self.key), Arc::clone(&core.gate).read_owned().await);
             let stops_heartbeat_timeout = pod.session.begin_wait();
-            let begun = spawn_blocking(move || Pause::begin(&mut processes, gate, turn)).await;
-            pause = begun.ok().map(|pause| (pause, stops_heartbeat_timeout));
+            let paused = spawn_blocking(move || Pause::begin(&mut processes, gate, turn)).await;
+            pause = paused.ok().map(|pause| (pause, stops_heartbeat_timeout));
         }
         let copied = {
             let mut copying = Box::pin(self.copy_moment(&place));
@@ -456,88 +399,83 @@ impl Saver<'_> {
         };
         // If temporary files come and go all the time, even the listing needs the pause.
         if !is_second_try && matches!(copied, Err(Obstacle::Changing)) {
-            self.state.spoiled = Some(LocalCopy::new(&place, Arc::clone(&self.state.files)).await?);
+            let copy = LocalCopy::new(&place, Arc::clone(&self.last.files)).await?;
+            self.phase = Phase::Spoiled { copy, work: begun.elapsed() };
         }
         let (moment, mut copy) = copied?;
-        let has_rested = pause.take().is_some_and(|(pause, _)| pause.is_complete) && !self.state.writers.is_incomplete;
-        if !has_rested && !self.state.has_ended {
+        let has_rested = pause.take().is_some_and(|(pause, _)| pause.is_complete) && !self.watch.writers.is_incomplete;
+        if !has_rested && !self.has_ended {
             match place.moment(pod).await {
                 Ok(later) => copy.compare(&moment, &later),
                 Err(_) => copy.is_spoiled = true,
             }
             copy.is_spoiled |= may_pause && !is_second_try && copy.may_hide_write(&moment);
         }
-        let check = move |place: &Place| {
-            copy.check_grown(place, &moment);
-            Ok((moment, copy))
-        };
-        let (moment, copy) = place.with_job_rights(check).await?;
+        let copy = place.with_job_rights(move |place| Ok(copy.check_grown(place))).await?;
         if !copy.is_spoiled {
             return Ok((moment, copy));
         }
         if !is_second_try {
-            self.state.spoiled = Some(copy);
+            self.phase = Phase::Spoiled { copy, work: begun.elapsed() };
         }
         Err(Obstacle::Changing)
     }
 
     async fn save(&mut self) -> Result<(), Obstacle> {
         let begun = Instant::now();
-        if self.state.next_save_at > Some(begun) {
-            return if self.state.has_failed_save { Err(Obstacle::Known) } else { Ok(()) };
+        if self.schedule.next_save_at > Some(begun) {
+            return if self.schedule.has_failed_save { Err(Obstacle::Known) } else { Ok(()) };
         }
-        let (is_first_try, earlier_work) = (self.state.spoiled.is_none(), self.state.work);
+        let earlier_work = if let Phase::Spoiled { work, .. } = self.phase { Some(work) } else { None };
         let captured = self.capture().await;
-        self.state.work += begun.elapsed();
-        self.state.has_failed_save = true;
+        self.schedule.has_failed_save = true;
         // The second try follows at once, while most of the first copy is still up to date.
-        if is_first_try && self.state.spoiled.is_some() {
+        if earlier_work.is_none() && matches!(self.phase, Phase::Spoiled { .. }) {
             return captured.map(drop);
         }
         // A try that meets a half-written file copies nothing, so the next one may follow sooner.
         if matches!(captured, Err(Obstacle::Open(_) | Obstacle::Known)) {
-            self.state.next_save_at = Some(Instant::now() + begun.elapsed() * LOOK_AGAIN_FACTOR);
-            self.state.work = earlier_work;
+            self.schedule.next_save_at = Some(Instant::now() + begun.elapsed() * LOOK_AGAIN_FACTOR);
             return captured.map(drop);
         }
-        let wait = std::mem::take(&mut self.state.work) * WAIT_FACTOR;
-        self.state.next_save_at = Some(Instant::now() + wait);
+        let wait = (earlier_work.unwrap_or_default() + begun.elapsed()) * WAIT_FACTOR;
+        self.schedule.next_save_at = Some(Instant::now() + wait);
+        // If the copy is still there for another try, this wait has paid for its time.
+        if let Phase::Spoiled { work, .. } = &mut self.phase {
+            *work = Duration::ZERO;
+        }
         // Scratch files that never rest, for example, must not leave the job without a checkpoint.
-        if captured.is_err() && self.state.warning.is_some() {
+        if captured.is_err() && self.schedule.warning.is_some() {
             self.omit_scratch();
         }
         let (moment, copy) = captured?;
         sleep(SURVIVAL_TIME).await;
-        self.state.finished = Some(moment.version.clone());
-        self.state.unsent = Some((moment, copy));
+        self.watch.finished = Some(moment.version.clone());
+        self.phase = Phase::Unsent(moment, copy);
         let begun = Instant::now();
         let sent = self.send().await;
-        self.state.has_failed_save = sent.is_err();
+        self.schedule.has_failed_save = sent.is_err();
         let wait = wait.max(MAX_UPLOAD_WAIT.min(wait + begun.elapsed() * WAIT_FACTOR));
-        self.state.next_save_at = Some(Instant::now() + wait.max(MIN_SAVE_WAIT));
+        self.schedule.next_save_at = Some(Instant::now() + wait.max(MIN_SAVE_WAIT));
         sent
     }
 
     async fn send(&mut self) -> Result<(), Obstacle> {
-        let Some((moment, copy)) = &self.state.unsent else { return Ok(()) };
+        let Phase::Unsent(moment, copy) = &self.phase else { return Ok(()) };
         let mut files = StoredFiles::default();
         let sent = self.pod.session.save_for_pod(|store| self.store(store, moment, copy, &mut files)).await;
-        // After a failure, the cluster may lack pieces that seemed to be stored.
-        self.state.files = if sent.is_ok() { Arc::new(files) } else { Arc::default() };
-        let moment = self.state.unsent.take().map(|(moment, _)| moment);
-        sent.map_err(
-            |error| if error.lacks_space { Obstacle::NoSpace(error.reason) } else { Obstacle::Other(error.reason) },
-        )?;
-        for (name, (entry, file)) in self.state.files.iter() {
-            if let Some(Entry { version, mode, modified, .. }) = *entry {
-                self.pod.outputs.note_saved(name, version, *file, mode, modified);
-            }
+        let Phase::Unsent(moment, _) = std::mem::take(&mut self.phase) else { return Ok(()) };
+        if let Err(NotStored { reason, lacks_space, .. }) = sent {
+            // The cluster may lack pieces that seemed to be stored.
+            self.last.files = Arc::default();
+            return Err(if lacks_space { Obstacle::NoSpace(reason) } else { Obstacle::Other(reason) });
         }
-        self.state.rewritten = moment.iter().flat_map(|moment| moment.version.changes_since(self.saved())).collect();
-        self.state.saved = moment;
-        self.state.lacks_companions = false;
-        self.state.held_since = None;
-        self.state.omitted_at.take_if(|at| at.elapsed() > OMISSION_TIME);
+        // The end of the pod then need not read these files again.
+        self.pod.outputs.stored.lock().extend(files.clone());
+        let rewritten = moment.version.changes_since(self.saved());
+        self.last = LastSave { moment: Some(moment), files: Arc::new(files), rewritten, lacks_companions: false };
+        self.schedule.held_since = None;
+        self.schedule.omitted_at.take_if(|at| at.elapsed() > OMISSION_TIME);
         Ok(())
     }
 
@@ -553,39 +491,44 @@ impl Saver<'_> {
         if let Some(loss) = earlier_dirs::find_loss(pod).await {
             return Err(NotStored::lasting(loss));
         }
+        // The checkpoint of the next attempt replaces the root. The directory stays, because it has the files of this attempt.
         let save = pod.session.saves.next_files(key.claim);
-        let store = of_path.for_purpose(Purpose::Save(save), Arc::default());
+        let purpose = Purpose::Save(save);
+        let occasion = if self.has_ended {
+            Occasion::AtEnd { expects_all: false, keeps_inputs: false }
+        } else {
+            Occasion::WhileRunning
+        };
+        let mut saving = Saving::new(pod, of_path.for_purpose(purpose, Arc::default()), purpose, occasion);
         let storing = async {
-            *files = copy.store(moment, &*of_path, &*store).await?;
-            let root = copy::store_root(&*of_path, moment, files).await?;
-            let contents = copy::directory_of(&*store, moment, files).await?;
-            let mut all = Collected { contents, notes: Vec::new() };
-            if let (Some(rank), Some(cluster), true) = (&pod.rank, self.core.cluster.get(), pod.spec().keeps_files()) {
-                if !self.state.has_ended {
-                    rank.add_live_files(&mut all, &**cluster, key, FilesFor::Checkpoint).await?;
-                } else if rank.has_all_left_files() {
-                    rank.add_left_files(&mut all, &**cluster).await?;
-                } else {
+            *files = copy.store(moment, &*of_path, &*saving.store).await?;
+            let root = copy::store_root(&*of_path, &moment.version, files).await?;
+            add_entries(&mut saving.contents, &moment.kept, "", files);
+            if moment.version.exceeds_root {
+                add_entries(&mut saving.contents, &moment.version.index, "", files);
+            }
+            saving.add_deletions(&moment.deleted).await?;
+            if let Some(rank) = pod.rank.as_ref().filter(|_| pod.keep().is_stored()) {
+                if self.has_ended && !rank.has_all_left_files() {
                     return Err(NotStored::lasting("the files of a rank are lost"));
                 }
+                ranks::add_files(self.core, key, &mut saving).await?;
             }
-            if let Some(note) = all.notes.iter().find(|note| note.kind == NoteKind::StaleFiles) {
+            if let Some(note) = saving.notes.iter().find(|note| note.kind == NoteKind::StaleFiles) {
                 return Err(NotStored::lasting(note));
             }
-            scratch::mark_gap(pod, &mut all.contents.tree, moment.lacks_scratch);
+            scratch::mark_gap(pod, &mut saving.contents.tree, moment.lacks_scratch);
             if let (Some(dir), Driver::Process) = (pod.work_dir_path(), pod.spec().driver) {
-                let list = with_rights_of(None, move || Ok(earlier_dirs::list_with(dir))).await;
-                let list = store.store(Box::new(io::Cursor::new(list.map_err(NotStored::lasting)?))).await?;
+                let list = with_rights_of(None, move || Ok(earlier_dirs::list_with(dir))).await?;
                 // A save has no result, and the previous release refuses a reserved name that it does not know.
-                all.contents.tree.add_file(RESULT_FILE.to_owned(), list, USUAL_MODE);
+                saving.add_text(RESULT_FILE, list).await?;
             }
-            if all.contents.tree.entries() == 0 && moment.kept.deleted.is_empty() {
+            if saving.contents.tree.entries() == 0 && moment.deleted.is_empty() {
                 return Ok((root, None));
             }
-            Ok::<_, NotStored>((root, Some((store.store_contents(&all.contents).await?, save))))
+            Ok((root, saving.finish().await?.directory.zip(Some(save))))
         };
         let stored = storing.await;
-        pod.session.check_copies(&*store);
         if stored.as_ref().is_err_and(|error| error.lacks_space) {
             self.core.registry.report(PodEvent::SaveAbandoned { key, save });
         }
@@ -596,23 +539,23 @@ impl Saver<'_> {
         let warning = match obstacle {
             Some(Obstacle::Known) => return,
             Some(obstacle) => {
-                let since = self.state.obstructed_since.get_or_insert_with(Instant::now);
+                let since = self.schedule.obstructed_since.get_or_insert_with(Instant::now);
                 // A program that opens and closes the file all the time must not cause a write of the record each time.
                 let is_write = matches!(obstacle, Obstacle::Open(_) | Obstacle::Changing);
                 let may_pass = since.elapsed() < WARNING_DELAY && !matches!(obstacle, Obstacle::NoSpace(_));
-                if may_pass || self.state.warning.is_some() && is_write {
+                if may_pass || self.schedule.warning.is_some() && is_write {
                     return;
                 }
                 let effect = if self.saved().is_some() { "its newest work" } else { "it" };
                 Some(format!("no checkpoint protects {effect}, because {}", obstacle.describe(self.path)))
             }
             None => {
-                self.state.obstructed_since = None;
+                self.schedule.obstructed_since = None;
                 None
             }
         };
-        if warning != self.state.warning {
-            self.state.warning.clone_from(&warning);
+        if warning != self.schedule.warning {
+            self.schedule.warning.clone_from(&warning);
             self.core.registry.report(PodEvent::CheckpointUnsaved { key: self.key, reason: warning });
         }
     }

@@ -15,6 +15,7 @@ use super::listing::Place;
 use super::scratch::{self, GAP_MARKER};
 use crate::context::Core;
 use crate::files::access::with_rights_of;
+use crate::files::has_user_of_node;
 use crate::files::work_dirs::{CHECKPOINT_NAME, WorkDir};
 use crate::launch::failure::{could_not_start, node_cannot_start};
 use crate::pod::Pod;
@@ -64,7 +65,7 @@ pub(in crate::files) async fn restore(pod: &Pod, start: &PodStart, work_dir: &Wo
     let Some(path) = pod.spec().checkpoint.clone() else { return Ok(()) };
     let (exchange, own, count) = (work_dir.exchange(), work_dir.own(), start.saved_files.len());
     let (rank, ranks) = start.rank.as_ref().map_or((0, 1), |rank| (rank.number, rank.hosts.len()));
-    let has_user_of_node = pod.spec().user.is_none() || !rustix::process::geteuid().is_root();
+    let has_user_of_node = has_user_of_node(pod.spec());
     let top = work_dir.path().to_owned();
     let restore = move || {
         // An input at the path must not mix with the checkpoint.

@@ -7,6 +7,7 @@
 use std::path::Path;
 
 use super::is_follower;
+use crate::files::keep::{Keep, What, When};
 use crate::files::left_files::find_written;
 use crate::files::search::Outputs;
 use crate::pod::Pod;
@@ -21,7 +22,7 @@ pub(super) const GAP_MARKER: &str = ".flockwork-partial-checkpoint";
 
 /// Returns all changes in the job's directory, or `None` if they cannot be listed.
 pub(super) async fn find_changes(pod: &Pod) -> Option<Outputs> {
-    Some(find_written(pod, pod.work_dir_path()?).await.ok()??.1)
+    find_written(pod, pod.work_dir_path()?).await.ok()?
 }
 
 pub(super) fn note_gap(pod: &Pod) {
@@ -41,9 +42,10 @@ pub(super) fn mark_gap(pod: &Pod, save: &mut Tree, lacks_scratch: bool) {
 pub(crate) async fn mark_files_of_rank(pod: &Pod, kept: &mut Tree) {
     // The files that rank 0 leaves are no save, so they lose the markers of the other ranks.
     kept.attributes.directories.retain(|path, _| !path.ends_with(GAP_MARKER));
-    let spec = pod.spec();
-    let (Some(path), true) = (&spec.checkpoint, is_follower(pod) && spec.keeps_files() && !spec.sync) else { return };
+    let (Keep { what: What::Matches, when: When::PathRests(path) }, true) = (pod.keep(), is_follower(pod)) else {
+        return;
+    };
     let is_saved = |name: &String| kept.files.contains_key(name) || Path::new(name).starts_with(path);
-    let has_all = find_changes(pod).await.is_some_and(|changes| changes.files.iter().all(|(name, _)| is_saved(name)));
+    let has_all = find_changes(pod).await.is_some_and(|changes| changes.index.files.keys().all(is_saved));
     mark_gap(pod, kept, !has_all);
 }

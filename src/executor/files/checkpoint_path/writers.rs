@@ -14,10 +14,10 @@ use rustix::process::{Pid, Signal, test_kill_process};
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedRwLockReadGuard};
 use tokio::time::sleep;
 
-use super::listing::Entry;
 use crate::launch::account::Rights;
 use crate::reaping::pod_processes::PodProcesses;
 use flockwork_io::databases::is_sqlite;
+use flockwork_io::index::Entry;
 use flockwork_io::job_processes::{Process, number};
 use flockwork_io::procfs::{self, Stat, Status};
 
@@ -67,7 +67,7 @@ impl Writers {
     }
 
     pub(super) fn of(&self, path: &str, entry: &Entry) -> Option<Writer> {
-        self.files.get(&key_of(path, entry.stamp.inode())).copied()
+        self.files.get(&key_of(path, entry.inode())).copied()
     }
 
     fn add_process(&mut self, process: Pid) -> io::Result<()> {
