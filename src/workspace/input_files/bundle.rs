@@ -33,7 +33,7 @@ impl Bundle {
             path.metadata().map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
         let mut file = LocalFile::new(path.to_owned(), &found);
         file.mode = if is_program { 0o755 } else { 0o644 };
-        self.0.files.insert(name.to_owned(), file);
+        self.0.index.files.insert(name.to_owned(), file);
         Ok(())
     }
 

@@ -37,10 +37,9 @@ pub(super) async fn store_files_in_turn(
     listings: &[&Listing],
     turn: Option<Turn>,
 ) -> Result<Vec<(Contents, BTreeMap<String, u64>)>, Failure> {
-    let numbered = listings
-        .iter()
-        .enumerate()
-        .flat_map(|(at, listing)| Source::all_of(&listing.files, client.is_some()).into_iter().map(move |it| (at, it)));
+    let numbered = listings.iter().enumerate().flat_map(|(at, listing)| {
+        Source::all_of(&listing.index.files, client.is_some()).into_iter().map(move |it| (at, it))
+    });
     let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
     let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
     let open_indexes = || listings.iter().map(|listing| HashIndex::of(listing)).collect::<Vec<Option<HashIndex>>>();

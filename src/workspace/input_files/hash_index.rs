@@ -1,6 +1,6 @@
 //! `HashIndex` remembers the ids of the files and packs of an input, so that the next command reads only those that have changed.
 //!
-//! - [`FileVersion`] says whether a file has changed. The index trusts a version only if each further write changes it.
+//! - [`FileVersion`](flockwork_io::file_version::FileVersion) says whether a file has changed. The index trusts a version only if each further write changes it.
 //! - The index also knows the pieces that were last sent for each path. They are the base for patches.
 //! - Each input has a file in the state directory. A missing or damaged one only costs time, so it is never synced.
 
@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use flockwork_io::file_version::{FileVersion, has_writer, is_in_memory};
+use flockwork_io::file_version::{has_writer, is_in_memory};
 use flockwork_io::{directory_id, private};
 use flockwork_model::encoding;
 use flockwork_model::file::FileRef;
@@ -60,8 +60,8 @@ pub(super) struct HashIndex {
 impl HashIndex {
     /// Returns `None` for a small input, and without a state directory.
     pub(super) fn of(listing: &Listing) -> Option<Self> {
-        let bytes: u64 = listing.files.values().map(|file| file.size).sum();
-        if listing.rules.is_none() && listing.files.len() < MIN_FILES && bytes < MIN_BYTES {
+        let bytes: u64 = listing.index.files.values().map(|file| file.size).sum();
+        if listing.rules.is_none() && listing.index.files.len() < MIN_FILES && bytes < MIN_BYTES {
             return None;
         }
         let file = Notes::of(&real_path(listing.first_path.as_ref()?)?)?.file("index").ok()?;
@@ -96,11 +96,11 @@ impl HashIndex {
     /// NFS answers `stat` from a cache for up to a minute, and asks its server only when a file is opened.
     fn is_current(&self, file: &LocalFile) -> bool {
         let opened = || File::open(&file.path).and_then(|opened| opened.metadata());
-        self.device_of(file) == Device::Disk || opened().is_ok_and(|found| FileVersion::of(&found) == file.version)
+        self.device_of(file) == Device::Disk || opened().is_ok_and(|found| file.is_as_listed(&found))
     }
 
     fn shows_next_write(&self, file: &LocalFile) -> bool {
-        if file.is_pipe || !file.version.is_settled_at(SystemTime::now()) {
+        if file.is_pipe || !file.entry.version.is_settled_at(SystemTime::now()) {
             return false;
         }
         match self.device_of(file) {
@@ -161,7 +161,7 @@ fn versions_of(source: &Source<'_>) -> String {
         bytes.extend(name.as_bytes());
         bytes.push(0);
         bytes.extend(file.device.to_le_bytes());
-        bytes.extend(file.version.bytes().as_flattened());
+        bytes.extend(file.entry.version.bytes().as_flattened());
     }
     blake3::hash(&bytes).to_hex()[..32].to_owned()
 }

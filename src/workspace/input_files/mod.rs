@@ -209,7 +209,9 @@ impl LocalInputs {
             let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(name);
             let file = match tree.files.values().next() {
                 Some(file) if *form == Form::File && !is_private() => leases::remember(client, *file),
-                _ => send_tree(client, contents, *form == Form::PerTask && !listing.directories.is_empty()).await?,
+                _ => {
+                    send_tree(client, contents, *form == Form::PerTask && !listing.index.directories.is_empty()).await?
+                }
             };
             stored.files_in.insert(name.clone(), file);
         }
@@ -223,7 +225,7 @@ impl LocalInputs {
         if leases::are_whole(client, stored.files_in.values().copied().collect(), since).await? {
             return Ok(stored);
         }
-        if self.listings.iter().any(|(.., listing)| listing.files.values().any(|file| file.is_pipe)) {
+        if self.listings.iter().any(|(.., listing)| listing.index.files.values().any(|file| file.is_pipe)) {
             let message = "a job with the same files was removed during the upload, and a pipe cannot be read twice";
             return Err(Failure::new(Kind::Refused, message).with_hint("try again"));
         }
@@ -335,7 +337,7 @@ mod tests {
     fn too_many_files_in_several_directories_are_refused() {
         let listing = |number: usize| {
             let mut listing = Listing::default();
-            listing.directories =
+            listing.index.directories =
                 (0..399).map(|name: u32| (format!("{name}{}", "/a".repeat(499)), DIRECTORY_MODE)).collect();
             (format!("{number}/"), Form::Directory, listing)
         };

@@ -147,7 +147,7 @@ impl Project {
         match kind {
             ProjectKind::Plain => listing.drop_empty_directories(),
             ProjectKind::Synced => {
-                listing.directories.remove(TOP);
+                listing.index.directories.remove(TOP);
                 if let Some(deletions) = Deletions::of_make(&Ledger::of(root)).filter(|deletions| !deletions.is_empty())
                 {
                     listing.remove(|name| deletions.contains(name));
@@ -195,7 +195,7 @@ impl Project {
             let project = newer.as_ref().unwrap_or(self);
             match project.store_once(client).await {
                 Err(Failure { kind: Kind::Usage, .. })
-                    if project.listing.files.values().any(LocalFile::has_changed) => {}
+                    if project.listing.index.files.values().any(LocalFile::has_changed) => {}
                 stored => return stored,
             }
             newer = Some(Self { is_cached: self.is_cached, ..Self::scan(self.kind, &self.options)? });
@@ -341,12 +341,12 @@ impl StoredProject {
 
 /// Refuses a project that is too large, and names its largest directories and files.
 pub(super) fn check_limits(listing: &Listing) -> Result<(), Failure> {
-    let (files, bytes) = (listing.file_count(), listing.files.values().map(|file| file.size).sum::<u64>());
+    let (files, bytes) = (listing.file_count(), listing.index.files.values().map(|file| file.size).sum::<u64>());
     if files <= MAX_TREE_FILES && bytes <= MAX_PROJECT_BYTES {
         return Ok(());
     }
     let mut parts: BTreeMap<&str, (usize, u64)> = BTreeMap::new();
-    for (name, file) in &listing.files {
+    for (name, file) in &listing.index.files {
         let part = parts.entry(name.split_inclusive('/').next().unwrap_or(name)).or_default();
         *part = (part.0 + 1, part.1 + file.size);
     }

@@ -4,7 +4,7 @@
 //!   or to a directory above it.
 //! - All limits are checked here, before the first byte is sent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, FileType, Metadata};
 use std::io::ErrorKind;
@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use flockwork_client::output::error::Failure;
+use flockwork_io::index::Index;
 use flockwork_model::file::{
     FileContent, MAX_DIRECTORY_FILES, MAX_FILE_BYTES, MODE_BITS, TOP, Tree, check_path, count_with_directories,
     is_within, link_destination,
@@ -36,11 +37,9 @@ static USER: LazyLock<u32> = LazyLock::new(|| rustix::process::geteuid().as_raw(
 /// The local entries of one stored directory, by their paths in it.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    pub(super) files: BTreeMap<String, LocalFile>,
-    links: BTreeMap<String, String>,
-    /// The local paths of these links.
+    pub(super) index: Index<LocalFile>,
+    /// The local paths of its links.
     link_paths: Vec<PathBuf>,
-    pub(super) directories: BTreeMap<String, u32>,
     /// Pipes, sockets and devices in directories.
     pub(super) left_out: Vec<PathBuf>,
     /// Links that leave the directory, and are replaced by their targets.
@@ -96,7 +95,7 @@ impl Listing {
             check_path("--in", name).map_err(|invalid| Failure::usage(format!("--in: {}", invalid.message)))?;
         }
         // With `{}`, one line can name a link that is also in the directory of another line.
-        self.links.remove(name);
+        self.index.links.remove(name);
         if !found.is_dir() {
             // `within` is empty for the target of a link.
             if let Some(suspicion) = self.rules.as_ref().and_then(|rules| rules.suspicion_of(name, within.is_empty()))
@@ -114,10 +113,10 @@ impl Listing {
             }
             // In a large directory, the first read finds this error soon enough.
             let is_own_and_readable = found.uid() == *USER && found.mode() & 0o400 != 0;
-            if found.is_file() && !is_own_and_readable && self.files.len() < MAX_DIRECTORY_FILES {
+            if found.is_file() && !is_own_and_readable && self.index.files.len() < MAX_DIRECTORY_FILES {
                 fs::File::open(path).map_err(|error| unreadable(path, &error))?;
             }
-            self.files.insert(name.to_owned(), LocalFile::new(path.to_owned(), found));
+            self.index.files.insert(name.to_owned(), LocalFile::new(path.to_owned(), found));
             return self.check_count(path);
         }
         if above.contains(&identity(found)) {
@@ -137,7 +136,7 @@ impl Listing {
             return Ok(());
         }
         self.rules.as_mut().map(|rules| rules.enter(name)).transpose()?;
-        self.directories.insert(name.to_owned(), found.mode());
+        self.index.directories.insert(name.to_owned(), found.mode());
         above.push(identity(found));
         for (entry, kind) in entries.into_iter().zip(types).filter(|(entry, _)| !is_temporary_name(entry)) {
             let path = path.join(&entry);
@@ -187,8 +186,9 @@ impl Listing {
         fn parents(path: &str) -> impl Iterator<Item = &str> {
             path.match_indices('/').map(|(at, _)| &path[..at])
         }
-        let used: BTreeSet<&str> = self.files.keys().chain(self.links.keys()).flat_map(|path| parents(path)).collect();
-        let empty = self.directories.extract_if(.., |name, _| !used.contains(name.as_str()));
+        let leaves = self.index.files.keys().chain(self.index.links.keys());
+        let used: BTreeSet<&str> = leaves.flat_map(|path| parents(path)).collect();
+        let empty = self.index.directories.extract_if(.., |name, _| !used.contains(name.as_str()));
         // The job's directory has a mode of its own, so the top one is left out too.
         let mut empty: BTreeSet<String> = empty.map(|(name, _)| name).filter(|name| name != TOP).collect();
         for dir in self.skipped.iter().flat_map(|path| parents(path)) {
@@ -201,25 +201,23 @@ impl Listing {
 
     /// Adds the files and links of another listing as the directory `dir`.
     pub(super) fn add_below(&mut self, dir: &str, other: Self) {
-        self.files.extend(other.files.into_iter().map(|(name, file)| (joined(dir, &name), file)));
-        self.links.extend(other.links.into_iter().map(|(name, target)| (joined(dir, &name), target)));
+        self.index.files.extend(other.index.files.into_iter().map(|(name, file)| (joined(dir, &name), file)));
+        self.index.links.extend(other.index.links.into_iter().map(|(name, target)| (joined(dir, &name), target)));
     }
 
     /// A directory stays while it has an entry.
     pub(super) fn remove(&mut self, is_removed: impl Fn(&str) -> bool) {
-        self.files.retain(|name, _| !is_removed(name));
-        self.links.retain(|name, _| !is_removed(name));
-        self.directories.retain(|name, _| !is_removed(name));
+        self.index.retain(|name| !is_removed(name));
     }
 
     /// Whether the job finds something at this path, perhaps through a link.
     pub(super) fn has(&self, path: &str) -> bool {
-        self.files.contains_key(path) || self.links.keys().any(|link| Path::new(path).starts_with(link))
+        self.index.files.contains_key(path) || self.index.links.keys().any(|link| Path::new(path).starts_with(link))
     }
 
     /// The files and links on this machine, including the collected ones.
     pub(super) fn local_paths(&self) -> impl Iterator<Item = &Path> {
-        let listed = self.files.values().map(|file| &file.path).chain(&self.link_paths);
+        let listed = self.index.files.values().map(|file| &file.path).chain(&self.link_paths);
         listed.map(PathBuf::as_path).chain(self.collected.iter().map(Path::new))
     }
 
@@ -229,12 +227,12 @@ impl Listing {
         let is_cut = |(link, target): &(&String, &String)| {
             link_destination(link, target).is_some_and(|path| is_within(&path, &ignored)) && Path::new(link).exists()
         };
-        self.links.iter().filter(is_cut).map(|(link, _)| link).collect()
+        self.index.links.iter().filter(is_cut).map(|(link, _)| link).collect()
     }
 
     /// The number of files and links.
     pub(super) fn file_count(&self) -> usize {
-        self.files.len() + self.links.len()
+        self.index.files.len() + self.index.links.len()
     }
 
     fn add_entry(&mut self, name: &str, path: &Path, within: &str, above: &mut Vec<(u64, u64)>) -> Result<(), Failure> {
@@ -248,8 +246,8 @@ impl Listing {
         }
         let target = fs::read_link(path).map_err(|error| unreadable(path, &error))?;
         if let Some(target) = target.to_str().filter(|target| link_destination(within, target).is_some()) {
-            if !self.files.contains_key(name) && !self.directories.contains_key(name) {
-                self.links.insert(name.to_owned(), target.to_owned());
+            if !self.index.files.contains_key(name) && !self.index.directories.contains_key(name) {
+                self.index.links.insert(name.to_owned(), target.to_owned());
                 self.link_paths.push(path.to_owned());
             }
             return self.check_count(path);
@@ -278,7 +276,7 @@ impl Listing {
                 at.display()
             )));
         }
-        let too_many = match (self.file_count(), self.directories.len()) {
+        let too_many = match (self.file_count(), self.index.directories.len()) {
             (files, _) if files > MAX_TREE_FILES && self.rules.is_none() => format!("{MAX_TREE_FILES} files"),
             (_, directories) if directories > MAX_TREE_FILES => format!("{MAX_TREE_FILES} directories"),
             _ => return Ok(()),
@@ -289,9 +287,9 @@ impl Listing {
     /// Checks the limits of a node for the whole directory.
     pub(super) fn check_size(&self) -> Result<(), Failure> {
         // Only links can be invalid, and so few entries are within the limits, however long their paths are.
-        let is_small =
-            self.links.is_empty() && self.directories.len() + self.unusual_modes() <= MAX_UNCHECKED_ATTRIBUTES;
-        if is_small || needs_packs(self.files.keys()) {
+        let is_small = self.index.links.is_empty()
+            && self.index.directories.len() + self.unusual_modes() <= MAX_UNCHECKED_ATTRIBUTES;
+        if is_small || needs_packs(self.index.files.keys()) {
             return Ok(());
         }
         let outline = Contents::from(self.outline());
@@ -302,13 +300,13 @@ impl Listing {
     }
 
     fn unusual_modes(&self) -> usize {
-        self.files.values().filter(|file| ![0o644, 0o755].contains(&(file.mode & MODE_BITS))).count()
+        self.index.files.values().filter(|file| ![0o644, 0o755].contains(&(file.mode & MODE_BITS))).count()
     }
 
     /// Returns the directory with its paths and modes, but with no contents.
     pub(super) fn outline(&self) -> Tree {
         let (mut tree, no_content) = (Tree::default(), FileContent::Pieces(Vec::new()).reference());
-        for (name, upload) in &self.files {
+        for (name, upload) in &self.index.files {
             tree.add_file(name.clone(), no_content, upload.mode);
         }
         self.complete(&mut tree);
@@ -317,14 +315,13 @@ impl Listing {
 
     /// Adds the links and directories to a tree that has all files.
     pub(super) fn complete(&self, tree: &mut Tree) {
-        tree.attributes.links = self.links.clone();
-        tree.add_directories(self.directories.clone());
+        tree.attributes.links = self.index.links.clone();
+        tree.add_directories(self.index.directories.clone());
     }
 
     /// The number of files, links and directories.
     pub(super) fn count(&self) -> usize {
-        let paths = self.files.keys().chain(self.links.keys()).chain(self.directories.keys());
-        count_with_directories(paths.map(String::as_str).filter(|path| *path != TOP))
+        count_with_directories(self.index.paths().map(String::as_str).filter(|path| *path != TOP))
     }
 }
 
@@ -392,7 +389,7 @@ mod tests {
         file.as_file().set_len(MAX_FILE_BYTES).unwrap();
         let mut third = Listing { earlier_files: MAX_JOB_PATHS, ..Listing::default() };
         assert!(third.add("more", file.path()).unwrap_err().message.contains("more than 2000000 files"));
-        listing.links = (0..MAX_TREE_FILES).map(|number| (format!("{number:07}"), String::new())).collect();
+        listing.index.links = (0..MAX_TREE_FILES).map(|number| (format!("{number:07}"), String::new())).collect();
         assert!(listing.add("more", file.path()).unwrap_err().message.contains("more than 1000000 files"));
     }
 }

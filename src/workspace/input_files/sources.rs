@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 
-use flockwork_io::file_version::{FileVersion, Stamp};
+use flockwork_io::file_version::Stamp;
+use flockwork_io::index::{Change, Entry};
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef, PIECE_BYTES};
 use flockwork_model::stored::{Contents, Pack, PackCutter, PackPlace, Packing};
@@ -20,9 +21,7 @@ pub struct LocalFile {
     pub path: PathBuf,
     pub(crate) size: u64,
     pub(crate) mode: u32,
-    /// In nanoseconds since 1970.
-    modified: i64,
-    pub(super) version: FileVersion,
+    pub(super) entry: Entry,
     pub(super) device: u64,
     /// A pipe can be read only once.
     pub(crate) is_pipe: bool,
@@ -30,16 +29,18 @@ pub struct LocalFile {
 
 impl LocalFile {
     pub fn new(path: PathBuf, found: &Metadata) -> Self {
-        let modified = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
         // The mode of a pipe says nothing about its content.
         let mode = if found.is_file() { found.mode() } else { 0o644 };
-        let version = FileVersion::of(found);
-        Self { path, size: found.len(), mode, modified, version, device: found.dev(), is_pipe: !found.is_file() }
+        Self { path, size: found.len(), mode, entry: Entry::of(found), device: found.dev(), is_pipe: !found.is_file() }
     }
 
     /// Whether the file was written, replaced or deleted since it was listed.
     pub(super) fn has_changed(&self) -> bool {
-        !self.path.metadata().is_ok_and(|found| FileVersion::of(&found) == self.version)
+        !self.path.metadata().is_ok_and(|found| self.is_as_listed(&found))
+    }
+
+    pub(super) fn is_as_listed(&self, found: &Metadata) -> bool {
+        Entry::of(found).change_since(&self.entry) == Change::None
     }
 
     fn with_path(&self, error: &io::Error) -> io::Error {
@@ -157,7 +158,7 @@ impl<'a> Source<'a> {
                 contents.add_place(file.id, PackPlace { pack: stored, offset }, *packing);
             }
             contents.tree.add_file((*name).clone(), file, local.mode);
-            contents.times.insert((*name).clone(), local.modified);
+            contents.times.insert((*name).clone(), local.entry.modified());
         }
     }
 }

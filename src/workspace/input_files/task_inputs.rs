@@ -88,8 +88,8 @@ impl TaskInputs {
     /// The size of the file `name`, or of all files in that directory.
     pub fn bytes_of(&self, name: &str) -> u64 {
         // `0` follows `/` in ASCII.
-        let below = self.0.files.range(format!("{name}/")..format!("{name}0"));
-        below.chain(self.0.files.get_key_value(name)).map(|(_, file)| file.size).sum()
+        let below = self.0.index.files.range(format!("{name}/")..format!("{name}0"));
+        below.chain(self.0.index.files.get_key_value(name)).map(|(_, file)| file.size).sum()
     }
 
     /// Stores the directory, and returns it with the number of sent bytes. Blocks while it reads the files.
@@ -98,7 +98,7 @@ impl TaskInputs {
         let storing = async {
             self.0.check_size()?;
             let (contents, sent) = store_files_in_turn(Some(client), &[&self.0], turn).await?.remove(0);
-            Ok((send_tree(Some(client), contents, !self.0.directories.is_empty()).await?, sent.values().sum()))
+            Ok((send_tree(Some(client), contents, !self.0.index.directories.is_empty()).await?, sent.values().sum()))
         };
         storing.await.map_err(|failure| of_option(TRANSFER, failure))
     }
