@@ -59,7 +59,7 @@ pub async fn copy_named<Guard>(
     for &(top, name) in paths {
         match list.tree.select(name) {
             Some(part) => {
-                by_parent.entry((top, directory_of(name))).or_default().extend(part.paths().map(str::to_owned))
+                by_parent.entry((top, directory_of(name))).or_default().extend(part.paths().map(str::to_owned));
             }
             None => copied.missing.push(name.to_owned()),
         }

@@ -144,7 +144,7 @@ impl Saver<'_> {
         let captured = self.capture().await;
         self.phase = earlier;
         let (moment, copy) = captured?;
-        self.phase = Phase::Unsent(moment, copy);
+        self.phase = Phase::Unsent(Box::new(moment), copy);
         Ok(())
     }
 }

@@ -203,7 +203,7 @@ enum Phase {
     /// A write has spoiled the first try, which took the time `work`. The second one brings its copy up to date.
     Spoiled { copy: LocalCopy, work: Duration },
     /// A copy counts, and the cluster does not have it yet.
-    Unsent(Moment, LocalCopy),
+    Unsent(Box<Moment>, LocalCopy),
 }
 
 /// What the cluster has of this attempt.
@@ -451,7 +451,7 @@ impl Saver<'_> {
         let (moment, copy) = captured?;
         sleep(SURVIVAL_TIME).await;
         self.watch.finished = Some(moment.version.clone());
-        self.phase = Phase::Unsent(moment, copy);
+        self.phase = Phase::Unsent(Box::new(moment), copy);
         let begun = Instant::now();
         let sent = self.send().await;
         self.schedule.has_failed_save = sent.is_err();
@@ -473,7 +473,7 @@ impl Saver<'_> {
         // The end of the pod then need not read these files again.
         self.pod.outputs.stored.lock().extend(files.clone());
         let rewritten = moment.version.changes_since(self.saved());
-        self.last = LastSave { moment: Some(moment), files: Arc::new(files), rewritten, lacks_companions: false };
+        self.last = LastSave { moment: Some(*moment), files: Arc::new(files), rewritten, lacks_companions: false };
         self.schedule.held_since = None;
         self.schedule.omitted_at.take_if(|at| at.elapsed() > OMISSION_TIME);
         Ok(())
