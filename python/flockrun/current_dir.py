@@ -30,6 +30,8 @@ SERVED_TYPES = {"fuse.sshfs", "cifs", "smb3", "fuse.glusterfs", "fuse.juicefs"}
 
 # Without a path, these describe the current directory. In an empty one, they would succeed with a wrong answer.
 LISTING_PROGRAMS = {"ls", "du", "find", "tree"}
+# As the first operand of these, a dot is a filter or a pattern, or changes nothing.
+PROGRAMS_WITH_OWN_DOT = {"cd", "jq", "grep", "sed", "awk"}
 
 WORD = re.compile(r"""[^ \t\r<>()"'`=,]+""")
 WILDCARD = re.compile(r"[*?[]")
@@ -102,7 +104,7 @@ def _words_of(command: Sequence[str]) -> Iterator[str]:
         yield "."
     # A program without a slash comes from `PATH`, even if a directory here has its name.
     yield from (program for program in command[:1] if "/" in program)
-    for before, word in pairwise(command):
+    for before, word in pairwise(_without_own_dot(command)):
         yield from (word, word.partition("=")[2])
         if SCRIPT_OPTION.fullmatch(before):
             for part in re.split(r"[;&|\n]", word):
@@ -113,7 +115,16 @@ def _words_of(command: Sequence[str]) -> Iterator[str]:
 
 def _arguments_of(command: str, words: list[str]) -> list[str]:
     has_program = bool(words) and "/" not in words[0] and command.lstrip().startswith(words[0])
-    return words[1:] if has_program else words
+    return _without_own_dot(words)[1:] if has_program else words
+
+
+def _without_own_dot(command: Sequence[str]) -> list[str]:
+    words = list(command)
+    # An option such as `--regexp=a` counts as an operand, because it may be the pattern.
+    operands = [word for word in words[1:] if not word.startswith("-") or "=" in word]
+    if operands[:1] == ["."] and os.path.basename(words[0]) in PROGRAMS_WITH_OWN_DOT:
+        words.remove(".")
+    return words
 
 
 def _first_path(words: Iterable[str]) -> str | None:

@@ -18,7 +18,7 @@ use std::sync::LazyLock;
 use flockwork_client::output::error::{Failure, Kind};
 use flockwork_client::output::render::printable;
 use flockwork_model::array::fill_text;
-use flockwork_model::shell::{possible_commands, possible_values, words};
+use flockwork_model::shell::{name_of, possible_commands, possible_values, words};
 use flockwork_model::spec::{CwdOrigin, Spec};
 use flockwork_views::CHECK_CWD_HEADER;
 use globset::Glob;
@@ -28,6 +28,9 @@ const MAX_SINGLE_LOOKUPS: usize = 1_000;
 
 /// Without a path, these describe the current directory. In an empty one, they would succeed with a wrong answer.
 const LISTING_PROGRAMS: [&str; 4] = ["ls", "du", "find", "tree"];
+
+/// As the first operand of these, a dot is a filter or a pattern, or changes nothing.
+const PROGRAMS_WITH_OWN_DOT: [&str; 5] = ["cd", "jq", "grep", "sed", "awk"];
 
 /// Returns the rest of an absolute path that leads into the current directory.
 ///
@@ -136,7 +139,8 @@ fn find_in_command(search: &mut Search<'_>, command: &[String]) -> Option<String
     if let Some(program) = command.first().filter(|program| program.contains('/') && search.has(program)) {
         return Some(program.clone());
     }
-    command.iter().zip(command.iter().skip(1)).find_map(|(before, word)| {
+    let skips_dot = has_only_own_dot(command);
+    command.iter().zip(arguments).filter(|(_, word)| !skips_dot || *word != ".").find_map(|(before, word)| {
         // As in `sh -ec`, `python -c` and `perl -e`.
         let is_script = before.starts_with('-') && !before.starts_with("--") && before.ends_with(['c', 'e']);
         let value = word.split_once('=').map(|(_, value)| value);
@@ -154,8 +158,19 @@ fn find_in_script(search: &mut Search<'_>, script: &str) -> Option<String> {
         // The script may be in another language, which has commas between arguments.
         let plain = arguments.split(',').flat_map(possible_values).map(str::to_owned);
         // The second way finds a quoted name with a space.
-        plain.chain(words(arguments)).find(|word| search.has(word))
+        let skips_dot = LazyCell::new(|| has_only_own_dot(&words(command)));
+        plain.chain(words(arguments)).find(|word| (word != "." || !*skips_dot) && search.has(word))
     })
+}
+
+/// Whether the only lone dot of a command is the first operand of one of [`PROGRAMS_WITH_OWN_DOT`].
+fn has_only_own_dot(command: &[String]) -> bool {
+    let Some((program, arguments)) = command.split_first() else { return false };
+    // An option such as `--regexp=a` counts as an operand, because it may be the pattern.
+    let mut operands = arguments.iter().filter(|word| !word.starts_with('-') || word.contains('='));
+    PROGRAMS_WITH_OWN_DOT.contains(&name_of(program))
+        && operands.next().is_some_and(|first| first == ".")
+        && operands.all(|word| word != ".")
 }
 
 /// Looks up the words of many commands in one directory.
