@@ -21,6 +21,7 @@ class FileRules(NamedTuple):
     source_extensions: list[str]
     max_searched_bytes: int
     private_contents: list[str]
+    passwords: list[str]
     suspicious: list[str]
     always_suspicious: list[str]
 

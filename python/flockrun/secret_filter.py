@@ -46,15 +46,17 @@ class SecretFilter:
         if os.path.splitext(name.rstrip("~"))[1][1:].lower() in rules.source_extensions:
             return True
         version = found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
-        is_private = found.st_size <= rules.max_searched_bytes and _has_private_content(str(path), version)
-        if not is_private and not suspicion.paths:
+        is_small = found.st_size <= rules.max_searched_bytes
+        is_private, has_password = _search(str(path), version) if is_small else (False, False)
+        paths = [*suspicion.paths, name] if has_password else suspicion.paths
+        if not is_private and not paths:
             return True
         if suspicion.trusts_origin and (self._is_tracked(path) or self._was_returned(name)):
             return True
         if is_private:
             self.withheld.append(name)
         else:
-            self._undecided.update(suspicion.paths)
+            self._undecided.update(paths)
         return False
 
     def refuse_undecided(self) -> None:
@@ -62,8 +64,8 @@ class SecretFilter:
             return
         paths = sorted(self._undecided)
         names = ", ".join(paths[:MAX_NAMED]) + (f" and {len(paths) - MAX_NAMED} more" if paths[MAX_NAMED:] else "")
-        line = f"/{quoted(paths[0])}"
-        hint = f"add a line for each to .flockworkignore: `{line}` keeps it here, and `!{line}` sends it"
+        lines = "".join(f"\n/{quoted(path)}" for path in paths)
+        hint = f"add these lines to .flockworkignore, with `!` before each path to send:{lines}"
         raise FlockworkError(f"project: these may be secret, so nothing was sent: {names}\nhint: {hint}")
 
     def _is_tracked(self, path: Path) -> bool:
@@ -72,8 +74,14 @@ class SecretFilter:
 
 
 @functools.lru_cache(MAX_REMEMBERED_FILES)
-def _has_private_content(path: str, version: object) -> bool:
+def _search(path: str, version: object) -> tuple[bool, bool]:
+    """Returns whether the file has a private key or a token, and whether it is a text with a password."""
     with open(path, "rb") as file:
         content = file.read()
+    rules = file_rules()
+    return _matches(rules.private_contents, content), b"\0" not in content and _matches(rules.passwords, content)
+
+
+def _matches(expressions: list[str], content: bytes) -> bool:
     # Each expression begins with a fixed text, which Python finds much faster alone than as one of several choices.
-    return any(re.search(expression.encode(), content) for expression in file_rules().private_contents)
+    return any(re.search(expression.encode(), content) for expression in expressions)

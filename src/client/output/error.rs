@@ -157,7 +157,8 @@ pub type Outcome = Result<u8, Failure>;
 pub fn print_failure(failure: &Failure) {
     let mut text = format!("error: {}\n", printable(&failure.message));
     if let Some(hint) = &failure.hint {
-        text.push_str(&format!("hint: {}\n", printable(hint)));
+        let lines: Vec<_> = hint.split('\n').map(printable).collect();
+        text.push_str(&format!("hint: {}\n", lines.join("\n")));
     }
     write_stderr(&text);
 }

@@ -11,7 +11,7 @@ use flockwork_model::file::{FileRef, TOP};
 
 use super::directory::{send_tree, store_files};
 use super::ignore_rules::IgnoreRules;
-use super::project::{ProjectKind, check_limits, refuse_undecided};
+use super::project::{ProjectKind, check_limits};
 use super::scan::Listing;
 use super::secrets::SecretFilter;
 use super::sources::LocalFile;
@@ -47,7 +47,7 @@ impl Bundle {
         listing.add(TOP, root)?;
         listing.secrets.save();
         check_limits(&listing)?;
-        refuse_undecided(&listing.secrets.undecided)?;
+        listing.secrets.undecided.refuse()?;
         for path in &listing.secrets.withheld {
             note(&format!("not sent, because of a private key or a token: {}", root.join(path).display()));
         }

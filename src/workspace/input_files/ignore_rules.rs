@@ -6,6 +6,7 @@
 //!   collected results.
 //! - `--sync` also sends what Git ignores, because data and build products are just that.
 //! - Only a certain name leaves a file out. A guess goes to `secrets.rs`, as a [`Suspicion`].
+//! - A job with `--sync` stands in for a local run, so the user also decides about what such a run may need: see [`Doubt`].
 //! - The hidden entries of the home directory stay, because they have the logins and histories of all programs.
 
 use std::collections::BTreeSet;
@@ -17,18 +18,26 @@ use std::sync::Arc;
 use flockwork_client::output::error::Failure;
 use flockwork_client::output::render::note;
 use flockwork_client::settings::text;
-use ignore::Match;
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use ignore::gitignore::{Gitignore, GitignoreBuilder, Glob};
 
 use super::git::IgnoredPaths;
 use super::project::ProjectKind;
 use super::scan::unreadable;
-use super::secrets::{FILE_RULES, Suspicion};
+use super::secrets::{FILE_RULES, InGit, Suspicion};
+use super::undecided::Doubt;
 use super::untidy_lines::UntidyLines;
 use super::written::real_path;
 use flockwork_model::stored::local_names::{VERSION_CONTROL, is_local_directory};
 
 pub(super) const OWN_FILE: &str = ".flockworkignore";
+
+/// What the rules say about an entry of a directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Treatment {
+    Send,
+    LeaveOut,
+    Ask(Doubt),
+}
 
 /// The rules of the directories from the top one to the one that is being read.
 #[derive(Debug)]
@@ -150,19 +159,39 @@ impl IgnoreRules {
         self.untidy_lines.check()
     }
 
-    pub(super) fn excludes(&self, name: &str, is_dir: bool, may_be_link: bool) -> bool {
+    pub(super) fn treatment_of(&self, name: &str, is_dir: bool, may_be_link: bool) -> Treatment {
         let path = self.root.join(name);
-        let is_local = || {
-            self.usually_local.matched(name, is_dir).is_ignore()
-                || self.credentials.matched(name, is_dir).is_ignore()
-                || may_be_link && self.is_link_to(&self.credentials, &path, is_dir)
-                || self.is_collected(name)
-                || self.is_hidden_in_home(name)
-                || is_dir && is_local_directory(&path, Path::exists)
-        };
-        let follows_git = || self.kind == ProjectKind::Plain && self.is_ignored_by_git(&path, is_dir);
-        self.always.contains(name)
-            || verdict(&self.of_flockwork, &path, is_dir).unwrap_or_else(|| follows_git() || is_local())
+        let is_synced = self.kind == ProjectKind::Synced;
+        if self.always.contains(name) {
+            return Treatment::LeaveOut;
+        }
+        if let Some(is_ignored) = verdict(&self.of_flockwork, &path, is_dir) {
+            return if is_ignored { Treatment::LeaveOut } else { Treatment::Send };
+        }
+        if !is_synced && self.is_ignored_by_git(&path, is_dir)
+            || self.usually_local.matched(name, is_dir).is_ignore()
+            || self.is_collected(name)
+            || self.is_hidden_in_home(name)
+        {
+            return Treatment::LeaveOut;
+        }
+        let is_local = self.credentials.matched(name, is_dir).is_ignore()
+            || may_be_link && self.is_link_to(&self.credentials, &path, is_dir)
+            || is_dir && is_local_directory(&path, Path::exists);
+        if !is_local {
+            Treatment::Send
+        } else if is_synced && !is_dir && has_variables(&path) {
+            Treatment::Ask(Doubt::Secret)
+        } else if is_synced && is_dir && is_marked_cache(&path) {
+            Treatment::Ask(Doubt::Cache)
+        } else {
+            Treatment::LeaveOut
+        }
+    }
+
+    /// Whether the user must decide before the target of this link is sent.
+    pub(super) fn asks_about_link(&self, name: &str, is_dir: bool) -> bool {
+        self.kind == ProjectKind::Synced && verdict(&self.of_flockwork, &self.root.join(name), is_dir).is_none()
     }
 
     pub(super) fn is_hidden_in_home(&self, name: &str) -> bool {
@@ -184,9 +213,19 @@ impl IgnoreRules {
             paths.push(name.to_owned());
         }
         // The user may have put a real secret in the place of a file that a job has once returned.
-        let is_ignored = || self.is_within_ignored() || self.is_ignored_by_git(&path, false);
-        let stays_suspicious = !paths.is_empty() && (matches(&self.always_suspicious) || is_ignored());
-        Some(Suspicion { paths, trusts_origin: !stays_suspicious && !is_followed_link })
+        let is_ignored = self.is_within_ignored() || self.is_ignored_by_git(&path, false);
+        let stays_suspicious = !paths.is_empty() && (matches(&self.always_suspicious) || is_ignored);
+        let git = match is_ignored {
+            true if self.is_named_in_gitignore(&path) => InGit::IgnoredByName,
+            true => InGit::Ignored,
+            false => InGit::NotIgnored,
+        };
+        Some(Suspicion { paths, git, trusts_origin: !stays_suspicious && !is_followed_link })
+    }
+
+    /// Whether the line that ignores the file has no wildcards. Those with wildcards match each log and object file.
+    fn is_named_in_gitignore(&self, path: &Path) -> bool {
+        matching_line(&self.of_git, path, false).is_some_and(|line| !line.original().contains(['*', '?', '[']))
     }
 
     /// Whether a path that is sent is the outermost one that Git ignores.
@@ -235,12 +274,23 @@ impl IgnoreRules {
 
 /// Whether the innermost file with a matching rule ignores the path. `None` if no rule matches.
 fn verdict(files: &[Gitignore], path: &Path, is_dir: bool) -> Option<bool> {
+    matching_line(files, path, is_dir).map(|line| !line.is_whitelist())
+}
+
+fn matching_line<'a>(files: &'a [Gitignore], path: &Path, is_dir: bool) -> Option<&'a Glob> {
     let above = files.iter().rev().filter(|rules| !rules.is_empty() && rules.path() != path);
-    above.filter(|rules| path.starts_with(rules.path())).find_map(|rules| match rules.matched(path, is_dir) {
-        Match::None => None,
-        Match::Ignore(_) => Some(true),
-        Match::Whitelist(_) => Some(false),
-    })
+    above.filter(|rules| path.starts_with(rules.path())).find_map(|rules| rules.matched(path, is_dir).inner().copied())
+}
+
+/// Whether the file is `.env` or `.env.NAME`. A program that finds none takes its defaults.
+fn has_variables(path: &Path) -> bool {
+    path.file_prefix().is_some_and(|prefix| prefix == ".env")
+}
+
+/// Whether only its tag makes the visible directory local. People run what a build leaves there, but environments have the tag too.
+fn is_marked_cache(dir: &Path) -> bool {
+    let is_visible = dir.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."));
+    is_visible && !is_local_directory(dir, |marker| !marker.ends_with("CACHEDIR.TAG") && marker.exists())
 }
 
 /// Reads the lines of a file of rules. A file that cannot be read is an error, because it may protect secrets.

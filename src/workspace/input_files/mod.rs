@@ -26,6 +26,7 @@ pub mod sources;
 mod task_inputs;
 pub(crate) mod temporary_names;
 mod turn;
+mod undecided;
 mod untidy_lines;
 mod upload;
 mod written;

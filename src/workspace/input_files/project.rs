@@ -22,7 +22,7 @@ use std::time::SystemTime;
 use flockwork_client::http::Client;
 use flockwork_client::output::error::{Failure, Kind};
 use flockwork_client::output::render::{add_bar, note};
-use flockwork_model::file::{FileRef, TOP, listed, quoted_pattern};
+use flockwork_model::file::{FileRef, TOP, listed};
 use flockwork_model::resources::Memory;
 use flockwork_model::stored::{Contents, MAX_TREE_FILES};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -156,7 +156,7 @@ impl Project {
         }
         check_limits(&listing)?;
         listing.check_size()?;
-        refuse_undecided(&listing.secrets.undecided)?;
+        listing.secrets.undecided.refuse()?;
         if listing.has("pyproject.toml") {
             super::python_project::refuse_workspace_member(root)?;
         }
@@ -293,16 +293,8 @@ pub(super) fn note_changed_files(changed: &BTreeSet<&String>) {
     }
 }
 
-/// Refuses a project with paths whose names suggest a secret.
-pub(super) fn refuse_undecided(paths: &BTreeSet<String>) -> Result<(), Failure> {
-    let (Some(names), Some(first)) = (path_list(paths.iter()), paths.first()) else { return Ok(()) };
-    let line = format!("/{}", quoted_pattern(first));
-    Err(Failure::usage(format!("--in: these may be secret, so nothing was sent: {names}"))
-        .with_hint(format!("add a line for each to .flockworkignore: `{line}` keeps it here, and `!{line}` sends it")))
-}
-
 /// Names the outer paths first.
-fn path_list<'a>(paths: impl Iterator<Item = &'a String>) -> Option<String> {
+pub(super) fn path_list<'a>(paths: impl Iterator<Item = &'a String>) -> Option<String> {
     let mut names: Vec<&str> = paths.map(String::as_str).collect();
     names.sort_by_key(|name| (name.trim_end_matches('/').matches('/').count(), *name));
     let more = names.len().saturating_sub(MAX_NAMED);

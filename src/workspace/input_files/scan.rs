@@ -21,10 +21,11 @@ use flockwork_model::file::{
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, MAX_TREE_FILES, needs_packs};
 use indicatif::ProgressBar;
 
-use super::ignore_rules::IgnoreRules;
+use super::ignore_rules::{IgnoreRules, Treatment};
 use super::secrets::SecretFilter;
 use super::sources::LocalFile;
 use super::temporary_names::is_temporary_name;
+use super::undecided::Doubt;
 
 /// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
 pub(super) const MAX_COUNTED_FILES: usize = MAX_TREE_FILES + 200_000;
@@ -168,12 +169,18 @@ impl Listing {
         let may_be_link = kind.is_none_or(|kind| kind.is_symlink());
         let is_dir = if may_be_link { path.is_dir() } else { kind.is_some_and(|kind| kind.is_dir()) };
         rules.handle_entry(name, is_dir);
-        let is_ignored = rules.excludes(name, is_dir, may_be_link);
+        let shown = || format!("{name}{}", if is_dir { "/" } else { "" });
+        let is_ignored = match rules.treatment_of(name, is_dir, may_be_link) {
+            Treatment::Ask(doubt) => {
+                self.secrets.undecided.add(shown(), doubt);
+                return true;
+            }
+            treatment => treatment == Treatment::LeaveOut,
+        };
         if is_ignored && rules.is_hidden_in_home(name) {
             self.has_home = true;
             return true;
         }
-        let shown = || format!("{name}{}", if is_dir { "/" } else { "" });
         self.ignored.extend(is_ignored.then(shown));
         self.collected.extend((is_ignored && rules.is_collected(name)).then(|| name.to_owned()));
         self.ignored_by_git.extend((!is_ignored && rules.overrides_git(name, is_dir)).then(|| name.to_owned()));
@@ -261,6 +268,10 @@ impl Listing {
         match fs::metadata(link) {
             Ok(found) if !found.is_file() && !found.is_dir() => self.left_out.push(link.to_owned()),
             Ok(found) if contains_link() == Some(false) && !above.contains(&identity(&found)) => {
+                if self.rules.as_ref().is_some_and(|rules| rules.asks_about_link(name, found.is_dir())) {
+                    self.secrets.undecided.add(name.to_owned(), Doubt::Link);
+                    return Ok(());
+                }
                 self.followed.push(link.to_owned());
                 self.add_found(name, link, &found, "", above)?;
             }

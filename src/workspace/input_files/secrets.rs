@@ -3,15 +3,16 @@
 //! The first rule that fits decides:
 //!
 //! 1. A file that Git tracks, or that a job has returned, is sent.
-//! 2. A source file is sent.
+//! 2. A source file is sent, unless Git ignores it.
 //! 3. A small file with a private key or a token stays.
-//! 4. With a suspicious name, the submit is refused. A name is only a guess, and either choice could be wrong.
+//! 4. The user [decides](super::undecided) about a suspicious name, a small text with a password, and a text that `.gitignore`
+//!    names. For a source file, the name does not count, and the user also decides about a key.
 //!
 //! Few files reach rule 3 or 4, so Git and the ledger are asked last, and usually not at all.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::{self, Metadata};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
 use std::time::SystemTime;
@@ -22,6 +23,7 @@ use serde::Deserialize;
 
 use super::git::tracked_below;
 use super::ledger::{Fact, Ledger};
+use super::undecided::{Doubt, Undecided};
 use super::written::Notes;
 use flockwork_io::file_version::FileVersion;
 
@@ -33,6 +35,7 @@ pub(super) struct FileRules {
     source_extensions: BTreeSet<String>,
     max_searched_bytes: u64,
     private_contents: Vec<String>,
+    passwords: Vec<String>,
     pub(super) suspicious: Vec<String>,
     pub(super) always_suspicious: Vec<String>,
 }
@@ -40,18 +43,37 @@ pub(super) struct FileRules {
 pub(super) static FILE_RULES: LazyLock<FileRules> =
     LazyLock::new(|| toml::from_str(include_str!("file_rules.toml")).expect("the rules are a valid constant"));
 
-static PRIVATE_CONTENT: LazyLock<Regex> = LazyLock::new(|| {
-    RegexBuilder::new(&FILE_RULES.private_contents.join("|"))
-        .unicode(false)
-        .build()
-        .expect("the expressions are valid constants")
-});
+static PRIVATE_CONTENT: LazyLock<Regex> = LazyLock::new(|| any_of(&FILE_RULES.private_contents));
+static PASSWORD: LazyLock<Regex> = LazyLock::new(|| any_of(&FILE_RULES.passwords));
+
+/// A file counts as text if so many bytes at its beginning have no zero, as in Git.
+const TEXT_SAMPLE_BYTES: u64 = 8_000;
+
+fn any_of(expressions: &[String]) -> Regex {
+    RegexBuilder::new(&expressions.join("|")).unicode(false).build().expect("the expressions are valid constants")
+}
+
+/// What a search has found in a small file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Finding {
+    KeyOrToken,
+    Password,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum InGit {
+    NotIgnored,
+    Ignored,
+    /// A line without wildcards ignores the file itself.
+    IgnoredByName,
+}
 
 /// The verdict on a file by its path alone.
 #[derive(Debug)]
 pub(super) struct Suspicion {
     /// The file and the directories above it, as far as their names suggest a secret.
     pub(super) paths: Vec<String>,
+    pub(super) git: InGit,
     /// Whether rule 1 applies. It does not to a name such as `prod.env`, to a secret's name that Git ignores, or to the
     /// target of a link.
     pub(super) trusts_origin: bool,
@@ -62,8 +84,7 @@ pub(super) struct SecretFilter {
     root: PathBuf,
     /// The files that stay by rule 3.
     pub(super) withheld: BTreeSet<String>,
-    /// The paths that `.flockworkignore` must name by rule 4.
-    pub(super) undecided: BTreeSet<String>,
+    pub(super) undecided: Undecided,
     /// The answers of Git, by the directory in which it was asked.
     tracked: BTreeMap<PathBuf, BTreeSet<PathBuf>>,
     returned: OnceLock<(Ledger, BTreeSet<String>)>,
@@ -78,22 +99,33 @@ impl SecretFilter {
 
     /// Whether the file may be sent.
     pub(super) fn admits(&mut self, name: &str, found: &Metadata, suspicion: Suspicion) -> bool {
+        let Suspicion { mut paths, git, trusts_origin } = suspicion;
         let extension = Path::new(name.trim_end_matches('~')).extension().unwrap_or_default();
-        if FILE_RULES.source_extensions.contains(&extension.to_string_lossy().to_lowercase()) {
+        let extension = extension.to_string_lossy().to_lowercase();
+        let is_source = FILE_RULES.source_extensions.contains(&extension);
+        if is_source && git == InGit::NotIgnored {
             return true;
         }
-        let is_private = found.len() <= FILE_RULES.max_searched_bytes && !self.harmless.has(&self.root, name, found);
-        if !is_private && suspicion.paths.is_empty() {
+        let is_small = found.len() <= FILE_RULES.max_searched_bytes;
+        let finding = is_small.then(|| self.harmless.search(&self.root, name, found)).flatten();
+        // No key is that large, but a presentation of Keynote is.
+        paths.retain(|path| !is_source && (is_small || extension != "key" || path != name));
+        let is_named_text = git == InGit::IgnoredByName && is_text(&self.root.join(name));
+        if finding.is_none() && paths.is_empty() && !is_named_text {
             return true;
         }
-        if suspicion.trusts_origin && (self.is_tracked(name) || self.was_returned(name)) {
+        if trusts_origin && (self.is_tracked(name) || self.was_returned(name)) {
             return true;
         }
-        if is_private {
+        if finding == Some(Finding::KeyOrToken) && !is_source {
             self.withheld.insert(name.to_owned());
-        } else {
-            self.undecided.extend(suspicion.paths);
+            return false;
         }
+        paths.extend(finding.map(|_| name.to_owned()));
+        if is_named_text && !paths.iter().any(|path| path == name) {
+            self.undecided.add(name.to_owned(), Doubt::NamedInGitignore);
+        }
+        paths.into_iter().for_each(|path| self.undecided.add(path, Doubt::Secret));
         false
     }
 
@@ -116,6 +148,12 @@ impl SecretFilter {
         });
         ledger.has(&Fact::CameFromJob(name)) || fetched.contains(name)
     }
+}
+
+fn is_text(path: &Path) -> bool {
+    let mut sample = Vec::new();
+    let read = fs::File::open(path).and_then(|file| file.take(TEXT_SAMPLE_BYTES).read_to_end(&mut sample));
+    read.is_ok() && !sample.contains(&0)
 }
 
 /// The versions of the files in which a search has found nothing, as hashes. So a repeated command opens only new files.
@@ -141,7 +179,8 @@ impl HarmlessFiles {
         Self {
             file,
             opened_at: Some(SystemTime::now()),
-            key: blake3::hash(FILE_RULES.private_contents.concat().as_bytes()).into(),
+            key: blake3::hash((FILE_RULES.private_contents.concat() + &FILE_RULES.passwords.concat()).as_bytes())
+                .into(),
             saved: bytes.as_chunks().0.iter().copied().collect(),
             is_torn: !bytes.len().is_multiple_of(16),
             ..Self::default()
@@ -149,21 +188,27 @@ impl HarmlessFiles {
     }
 
     /// Searches the file if its version is new.
-    fn has(&mut self, root: &Path, name: &str, found: &Metadata) -> bool {
+    fn search(&mut self, root: &Path, name: &str, found: &Metadata) -> Option<Finding> {
         let version = FileVersion::of(found);
         let named = [version.bytes().as_flattened(), name.as_bytes()].concat();
         let hash = blake3::keyed_hash(&self.key, &named).as_bytes().as_chunks().0[0];
         if self.saved.contains(&hash) {
             self.known.push(hash);
-            return true;
+            return None;
         }
         // The upload reports a file that cannot be read.
-        let Ok(content) = fs::read(root.join(name)) else { return true };
-        let is_harmless = !PRIVATE_CONTENT.is_match(&content);
-        if is_harmless && self.opened_at.is_some_and(|now| version.is_settled_at(now)) {
+        let content = fs::read(root.join(name)).ok()?;
+        if PRIVATE_CONTENT.is_match(&content) {
+            return Some(Finding::KeyOrToken);
+        }
+        // Compiled programs have the word in their messages.
+        if PASSWORD.is_match(&content) && !content.contains(&0) {
+            return Some(Finding::Password);
+        }
+        if self.opened_at.is_some_and(|now| version.is_settled_at(now)) {
             self.new.push(hash);
         }
-        is_harmless
+        None
     }
 
     fn save(&self) {

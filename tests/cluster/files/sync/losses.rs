@@ -171,7 +171,8 @@ async fn named_product_in_a_cache_returns_alone_at_each_run() {
     let run = desk.shell(&format!("{}; {}; ls -A target", remote(1), remote(2))).await;
     assert!(!run.err.contains("warning"), "{run:?}");
     assert_eq!(run.success(), "1\n2\napp\n");
-    let after_local_build = desk.shell(&format!("rm -r target; sh build 3; {}", remote(4))).await;
+    let after_local_build =
+        desk.shell(&format!("rm -r target; sh build 3; echo /target/ >.flockworkignore; {}", remote(4))).await;
     assert_eq!(after_local_build.success(), "4\n");
 }
 

@@ -38,10 +38,10 @@ async fn changes_return_also_after_a_failure_and_nothing_is_deleted() {
 async fn ignored_files_are_named_once_and_secrets_stay() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let files = "mkdir data empty; touch data/a data/TLS.KEY my-secret.txt secret.c secret.o test.pem .env notes";
+    let files = "mkdir data empty; touch data/a data/TLS.KEY my-secret.txt secret.c secret.o test.pem .netrc notes";
     let rules = r"printf 'data/\n*.txt\n*.o\n' >.gitignore; printf 'notes\n*.KEY\nmy-*\n!*.pem' >.flockworkignore";
     let run = desk.shell(&format!("{files}; {rules}; flockwork run --sync -- {LIST}")).await;
-    assert!(run.err.contains("leaves out: .env, my-secret.txt, notes, data/TLS.KEY"), "{run:?}");
+    assert!(run.err.contains("leaves out: .netrc, my-secret.txt, notes, data/TLS.KEY"), "{run:?}");
     assert!(run.err.contains("that Git ignores: data, secret.o ("), "{run:?}");
     assert_eq!(
         run.success(),

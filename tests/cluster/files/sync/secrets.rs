@@ -46,9 +46,38 @@ async fn named_and_returned_files_are_sent() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let named = "key aws.pem; touch secretome.csv; flockwork run --sync --in aws.pem --data secretome.csv -- ls; rm *";
-    let create = "key ../key; flockwork run --sync --stdin ../key -- sh -c 'cat >test.key; touch passwords.txt .env'";
+    let create = "key ../key; flockwork run --sync --stdin ../key -- sh -c 'cat >test.key; touch passwords.txt .netrc'";
     let script = format!("{}{named}; {create}; flockwork run --sync -- ls -A", cases().prelude);
     assert_eq!(desk.shell(&script).await.success(), "aws.pem\nsecretome.csv\npasswords.txt\ntest.key\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn one_refusal_has_the_lines_that_settle_all_private_paths() {
+    let cluster = Cluster::of(1).await;
+    let files = "mkdir -p ../scratch target; touch ../scratch/set target/CACHEDIR.TAG 'my [old] secret ' local.ini
+        ln -s ../scratch data; echo SCALE=3 >.env; echo local.ini >.gitignore";
+    let list = r#"flockwork run --sync -- sh -c 'find . ! -type d ! -name ".*ignore" | LC_ALL=C sort | xargs'"#;
+    for (sign, sent) in [("", "\n"), ("!", "./.env ./data/set ./local.ini ./my [old] secret ./target/CACHEDIR.TAG\n")] {
+        let desk = Desk::at(&cluster);
+        let refused = desk.shell(&format!("mkdir p; cd p; {files}; {list}")).await;
+        assert_eq!(refused.code, Some(2), "{refused:?}");
+        let lines = refused.err.lines().skip_while(|line| !line.starts_with("hint:")).skip(1);
+        let lines: Vec<String> = lines.map(|line| line.replacen('/', &format!("{sign}/"), 1)).collect();
+        std::fs::write(desk.path("p/.flockworkignore"), lines.join("\n")).unwrap();
+        assert_eq!(desk.shell(&format!("cd p; {list}")).await.success(), sent);
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn build_returns_into_a_cache_that_the_user_has_allowed() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let build = "mkdir target; touch target/CACHEDIR.TAG target/.rustc_info.json; echo old >target/app";
+    let again = "flockwork run --sync -- sh -c 'echo new >target/app; echo more >target/other'";
+    let script = format!("{build}; echo '!/target/' >.flockworkignore; {again}; cat target/app target/other");
+    assert_eq!(desk.shell(&script).await.success(), "new\nmore\n");
 }
 
 #[derive(Deserialize)]
