@@ -26,6 +26,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from json import dumps, loads
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
@@ -37,7 +38,7 @@ from .errors import ClusterUnreachable, FlockworkError, JobFailed
 from .notices import Notices
 from .one_run import OneRun
 from .outage import Outage
-from .program import installed_program
+from .program import installed_program, run_program
 from .project import PROJECT, Project, mode_of, plain_path
 from .seen import Seen
 from .settings import has_own_token, named_addresses, read_settings, store_token, stored_token
@@ -673,6 +674,11 @@ class AsyncClient:
                 refusal._cause, refusal._field = fields.get("cause"), fields.get("field")
             raise refusal
         return response
+
+    async def _run_program(self, directory: Path | None, *arguments: str) -> CompletedProcess[str]:
+        """Runs a command for the cluster of this client, whatever the variables and the login have become since."""
+        settings = (await self._connect(None))._settings
+        return await in_thread(lambda: run_program(*settings.for_program(), directory, *arguments))
 
     async def _connect(self, failed: Connection | None) -> Connection:
         """Returns the connection to the cluster. Replaces `failed`, because the cluster may have other nodes now."""

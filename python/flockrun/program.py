@@ -54,15 +54,18 @@ def find_program() -> str:
 def run_program(
     addr: str | None, token: str | None, directory: Path | None, *arguments: str
 ) -> subprocess.CompletedProcess[str]:
-    """Runs a command for the cluster of a client, and captures its output. Blocks."""
-    given = {name: value for name, value in [("FLOCKWORK_ADDR", addr), ("FLOCKWORK_TOKEN", token)] if value}
-    command = [find_program(), *arguments]
-    return subprocess.run(command, cwd=directory, env=os.environ | given, capture_output=True, errors="replace")
+    """Runs a command with this address and token, or else with the login, and captures its output. Blocks."""
+    config = os.environ.get("FLOCKWORK_CONFIG")
+    own = {"FLOCKWORK_ADDR": addr, "FLOCKWORK_TOKEN": token, "FLOCKWORK_CONFIG": config and os.path.abspath(config)}
+    env = {name: value for name, value in os.environ.items() if name not in own}
+    env |= {name: value for name, value in own.items() if value}
+    return subprocess.run([find_program(), *arguments], cwd=directory, env=env, capture_output=True, errors="replace")
 
 
 def json_of(answer: subprocess.CompletedProcess[str]) -> Any:
     """Returns the output of a command, or raises its error."""
-    if answer.returncode != 0:
+    # A program that ignores SIGCHLD sees 0 for every exit code.
+    if answer.returncode != 0 or not answer.stdout:
         kind = ClusterUnreachable if answer.returncode == 5 else FlockworkError
         raise kind(answer.stderr.strip().removeprefix("error: "))
     return json.loads(answer.stdout)

@@ -42,7 +42,7 @@ async def store(client: AsyncClient, directory: Directory, without: Sequence[str
     answer: dict[str, Any] = {}
 
     async def upload(client: AsyncClient) -> StoredFile:
-        ran = await in_thread(run_program, client._addr, client._token, root, *arguments)
+        ran = await client._run_program(root, *arguments)
         answer.update(json_of(ran))
         for line in ran.stderr.splitlines():
             warnings.warn(line.removeprefix("flockwork: ").removeprefix("warning: "), stacklevel=1)

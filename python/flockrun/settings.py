@@ -59,6 +59,16 @@ class Settings:
     token: Token | None
     # The Unix socket that leads through SSH to the only address.
     socket: str | None = None
+    # The addresses that the user has named, and whether she has named the token.
+    named: str | None = None
+    is_token_given: bool = False
+
+    def for_program(self) -> tuple[str | None, str | None]:
+        """Returns the address and the token that lead the program to this cluster, also after another login."""
+        if self.token is None:
+            return ",".join(map(str, self.addresses)), None
+        is_login = not self.is_token_given and self.token == stored_token()
+        return self.named, None if is_login else self.token.text()
 
 
 def read_settings(addr: str | None, token_text: str | None) -> Settings:
@@ -67,14 +77,16 @@ def read_settings(addr: str | None, token_text: str | None) -> Settings:
         token = Token.parse(given) if given else stored_token()
     except FlockworkError as error:
         raise FlockworkError(str(error) if token_text else f"FLOCKWORK_TOKEN: {error}") from None
-    texts = named_addresses(addr) or (token.addresses if token else ())
+    named = named_addresses(addr)
+    texts = named or (token.addresses if token else ())
     socket = None
     if (not texts or has_ssh_hosts(token)) and installed_program():
-        config = json_of(run_program(addr, given, None, "client-config"))
+        config = json_of(run_program(",".join(named), given, None, "client-config"))
         texts, socket = config["addresses"], config.get("socket")
     elif not texts:
         raise ClusterUnreachable(f'no node is known\nhint: {LOGIN_HINT}, or name a node: Client("HOST:PORT")')
-    return Settings([parse_address(text, token, is_for_all=bool(given)) for text in texts], token, socket)
+    addresses = [parse_address(text, token, is_for_all=bool(given)) for text in texts]
+    return Settings(addresses, token, socket, ",".join(named) or None, bool(given))
 
 
 def has_ssh_hosts(token: Token | None) -> bool:

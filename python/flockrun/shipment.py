@@ -21,7 +21,7 @@ from .call_output import write
 from .earlier_jobs import RUNTIME_FILE
 from .errors import FlockworkError
 from .local_modules import site_directories, versions_of
-from .program import installed_program, json_of, run_program
+from .program import installed_program, json_of
 from .types import SpecArgs
 from .worker import INPUT_DIRECTORY, MODULES_FILE
 
@@ -40,7 +40,6 @@ class Shipment:
         self._client = client
         self._spec = spec
         self._project = project
-        self._run_program = functools.partial(run_program, client._addr, client._token, project)
         self._sends_environment = sends_environment and system.IS_LINUX and "software" not in spec
         self.files: dict[str, Mapping[str, Any]] = {}
         self.software: Mapping[str, Any] | None = spec.get("software")
@@ -89,7 +88,7 @@ class Shipment:
         self._module_count, self._versions = count, versions
 
     async def _ask(self, *arguments: str) -> Any:
-        running = asyncio.ensure_future(in_thread(self._run_program, *arguments))
+        running = asyncio.ensure_future(self._client._run_program(self._project, *arguments))
         if (await asyncio.wait([running], timeout=2))[1]:
             _note("flockrun: sending your files to the cluster\n")
         answer = json_of(await running)
@@ -102,7 +101,7 @@ class Shipment:
             return
         changes = await self._client._file_list(job.id, {})
         if changes["files"] or changes.get("attributes") or any(changes.get("originals", {}).values()):
-            answer = await in_thread(self._run_program, "fetch", job.id)
+            answer = await self._client._run_program(self._project, "fetch", job.id)
             if answer.returncode != 0 and job.state == "succeeded":
                 raise FlockworkError(f"not all files of job {job.id[:12]} have returned:\n{answer.stderr.strip()}")
             write("stderr", answer.stderr)

@@ -210,6 +210,32 @@ def test_installed_program_chooses_the_files(client: Client, tmp_path: Path, mon
 
 
 @with_the_program
+@pytest.mark.quick
+def test_program_sends_to_the_cluster_of_the_client(client: Client, tmp_path: Path, monkeypatch, closed_port) -> None:
+    address = client.nodes()[0]["addresses"]["http"]
+    monkeypatch.chdir(create(tmp_path, {"settings.toml": f'addr = "{address}"', "project/a": "here"}))
+    monkeypatch.setenv("FLOCKWORK_CONFIG", "settings.toml")
+    monkeypatch.delenv("FLOCKWORK_ADDR", raising=False)
+    with Client() as earlier:
+        earlier.nodes()
+        monkeypatch.setenv("FLOCKWORK_ADDR", closed_port)
+        monkeypatch.setenv("FLOCKWORK_TOKEN", "invalid")
+        assert earlier.run(["cat", "a"], project="project").stdout == "here"
+
+
+@with_the_program
+@pytest.mark.quick
+def test_refusal_of_the_program_reaches_a_caller_that_ignores_its_children(client: Client, tmp_path: Path) -> None:
+    address = client.nodes()[0]["addresses"]["http"]
+    script = f"""import signal, flockrun
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+flockrun.Client({address!r}).store_project('.')"""
+    root = create(tmp_path, {"credentials.json": "{}"})
+    ran = subprocess.run([sys.executable, "-c", script], cwd=root, capture_output=True, text=True)
+    assert "decide about credentials.json" in ran.stderr
+
+
+@with_the_program
 def test_output_of_the_python_program_is_not_sent(client: Client, tmp_path: Path) -> None:
     root = create(tmp_path, {"a": ""})
     address = client.nodes()[0]["addresses"]["http"]

@@ -1,14 +1,12 @@
 """Asks the program flockwork to send the environment of Snakemake, which each node then builds."""
 
 import asyncio
-import functools
 import os
 import sys
 from typing import Any
 
-from ._flockrun.background import in_thread
 from ._flockrun.client import AsyncClient
-from ._flockrun.program import installed_program, json_of, run_program
+from ._flockrun.program import installed_program, json_of
 from ._flockrun.types import SpecArgs
 from .transfers import upload_period
 
@@ -39,8 +37,7 @@ class Environment:
         answer: dict[str, Any] = {"software": None, "reason": "no_program"}
         if installed_program():
             options = ["--python", sys.executable, "--no-project", *(["--gpus"] if has_gpus else [])]
-            run = functools.partial(run_program, self._client._addr, self._client._token, None)
-            done = await in_thread(run, "client-software", *options)
+            done = await self._client._run_program(None, "client-software", *options)
             answer = json_of(done)
             self._log_once(done.stderr.strip())
         if answer["software"]:
