@@ -27,7 +27,7 @@ use super::destination::{Destination, Partial};
 use super::file_list::{FileList, JobChange};
 use super::journals;
 use super::observer::Observer;
-use super::path_state::{PathState, version_at};
+use super::path_state::{PathState, has_content, version_at};
 use super::plan::Action;
 use super::report::Arrived;
 use super::root::Root;
@@ -202,7 +202,12 @@ impl Writer<'_> {
                 trash.take(self.observer.short_id, &journal, Reason::Deleted)?;
             }
         }
-        if self.observer.spec.cache && ledger.has(&Fact::CameFromJob(path)) && self.root.join(path).is_file() {
+        let (spec, local) = (self.observer.spec, self.root.join(path));
+        let is_old_result = spec.cache && ledger.has(&Fact::CameFromJob(path)) && local.is_file();
+        // A resumed job starts from its saved files, so it may never have seen the version that was sent.
+        let may_be_unseen =
+            !spec.resume.is_empty() && list.originals.files.get(path).is_some_and(|sent| has_content(&local, *sent));
+        if is_old_result || may_be_unseen {
             trash.take(self.observer.short_id, path, Reason::Replaced)?;
         }
         Ok(())

@@ -401,6 +401,19 @@ async fn resumed_retry_gets_the_corrected_script_below_the_saved_files() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn edit_that_a_saved_file_replaces_is_kept_in_the_trash() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "echo '[ -e state ] && exit; echo job >>log; echo 1 >state; exit 1' >job
+        flockwork run --sync --checkpoint state -- sh job || echo edit >>log
+        flockwork retry last --resume --sync --wait >&2; cat log .flockwork-trash/*/log";
+    let run = desk.shell(script).await;
+    assert!(run.err.contains("replaced log"), "{run:?}");
+    assert_eq!(run.success(), "job\njob\nedit\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn each_rank_gets_the_checkpoint_and_its_own_files() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
