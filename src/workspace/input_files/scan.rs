@@ -175,7 +175,8 @@ impl Listing {
                 self.secrets.undecided.add(shown(), doubt);
                 return true;
             }
-            treatment => treatment == Treatment::LeaveOut,
+            Treatment::LeaveOut => true,
+            Treatment::Send => false,
         };
         if is_ignored && rules.is_hidden_in_home(name) {
             self.has_home = true;
